@@ -36,6 +36,7 @@ def node_negotiated(name: str, protocol: StorageProtocol) -> None:
 
 
 def node_closed(name: str | None, peer: str, reason: CloseReason | None, detail: str) -> None:
+    """`name` is None if the node never identified itself, and `reason` is None if it left by itself."""
     if name is not None:
         NODES_CONNECTED.dec()
     label = "LEFT" if reason is None else reason.name

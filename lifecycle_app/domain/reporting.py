@@ -39,7 +39,7 @@ class IgnoredBecause(Enum):
     NOT_CERTAIN = auto()
     OLD_REVISION = auto()
     NOT_DELETING = auto()  # The entry confirms a deletion that nobody requested.
-    NOTHING_SAID = auto()
+    NOTHING_SAID = auto()  # The entry has neither a status nor a progress.
 
 
 # A report does not change an UNKNOWN intent, but suggests that the upstream did accept it, so it is kept as evidence.
@@ -135,7 +135,7 @@ def _facts(node: Connected, entry: ReportedTask, revision: int | None) -> eviden
     facts = {
         "storage_node": node.name,
         "revision": revision,
-        "names_operation": False if entry.operation_id is None else None,
+        "names_operation": False if entry.operation_id is None else None,  # stored only if the entry has no id
         "status": entry.status,
         "progress": entry.progress,
         "error": entry.error,
@@ -166,7 +166,10 @@ def decide(
     *,
     adoptable: bool = True,
 ) -> Decision:
-    """`revision` is None for a legacy message. `adoptable` is false if another gid's intent has the entry's id."""
+    """Returns what one entry of a report does to its download, without changing anything.
+
+    `revision` is None for a legacy message. `adoptable` is false if another gid's intent has the entry's operation id.
+    """
     if intent is not None and intent.state == IntentState.DELETED:
         return IgnoredBecause.TOMBSTONE
     if task is None:

@@ -71,6 +71,7 @@ class TcpNodeServer:
             task.cancel()
 
     async def _accepted(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        # Unlike a WebSocket, TCP has no message boundaries, and the node authenticates itself in its identity frame.
         connection = NodeConnection(self._gateway, TcpTransport(writer), principal=None, whole_messages=False)
         task = asyncio.current_task()
         if task is None or not self._gateway.admit(connection):
@@ -90,7 +91,7 @@ async def _serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, con
         with contextlib.suppress(OSError):
             while data := await reader.read(READ_BYTES):
                 await connection.feed(data)
-        await connection.feed(None)
+        await connection.feed(None)  # None marks the end of the stream.
 
     reading = asyncio.create_task(read())
     try:
@@ -106,7 +107,7 @@ async def _serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, con
 
 
 def _set_keepalive(writer: asyncio.StreamWriter) -> None:
-    """The protocol has no heartbeat, so TCP must notice a vanished node."""
+    """Makes TCP notice a vanished node, because the protocol has no heartbeat."""
     sock = writer.get_extra_info("socket")
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

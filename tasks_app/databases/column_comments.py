@@ -26,7 +26,8 @@ class AlterColumnComments(Operation):
     so a locked table keeps its comments instead of holding up the upgrade.
     """
 
-    model_attribute = "comments"  # It changes each table by itself, so `migrate` need not render the other models.
+    # This tells `migrating.py` which attribute names the affected models, so that it need not render the others.
+    model_attribute = "comments"
 
     def __init__(self, comments: Mapping[str, Mapping[str, str]]) -> None:
         self.comments = comments

@@ -38,7 +38,8 @@ T = TypeVar("T")
 DATABASE = "default"
 TRIES_MAX = 8
 BACKOFF_SECONDS_MIN, BACKOFF_SECONDS_MAX = 0.005, 0.5
-# Requests can share a transaction. They wait at least this long for a running one before they start their own.
+# For group commits, in which several requests share one transaction. While one is running, new requests wait for it at
+# least this long before they start another.
 BATCH_WAIT_SECONDS = 0.025
 TRANSACTION_SECONDS_MAX = 30.0  # no lock wait or retry goes beyond this time, because callers and threads are blocked
 assert time_limits.NEXT_STATEMENT_SECONDS + time_limits.ROW_LOCK_SECONDS < TRANSACTION_SECONDS_MAX, (
@@ -151,6 +152,7 @@ class Tx:
     def script_then_queries(
         self, statements: Sequence[Query], queries: Sequence[Query]
     ) -> tuple[list[int], list[list[tuple[Any, ...]]]]:
+        """Returns the results of `script` and of `queries`, in one round trip if the driver supports it."""
         if not self._sends_batches:
             return self.script(statements), self.queries(*queries)
         results = self._send([*statements, *queries], lambda: (self._cursor.rowcount, self._rows_if_any()))
@@ -176,7 +178,7 @@ class Tx:
             self.execute(*insert_statement(table, columns, rows))
 
     def after_commit(self, action: Callable[[], None]) -> None:
-        """A rollback or a retry discards `action`."""
+        """Runs `action` once the transaction has committed. A rollback or a retry discards it."""
         self._after_commit.append(action)
 
     def set_rollback(self) -> None:
@@ -225,6 +227,7 @@ def run_transaction[T](
     ends_at = time.monotonic() + min(seconds_left(), within_seconds)
     for try_number in range(1, TRIES_MAX + 1):
         committing = False
+        # A statement with which another connection can wait for this transaction to end, if the engine needs one.
         end_sql = None
         tx: Tx | None = None
         try:

@@ -45,7 +45,8 @@ def dotted(version: tuple[int, ...]) -> str:
 
 class StatisticsRefresh:
     def __init__(self) -> None:
-        # Only MySQL uses this. It is kept by database server, because one that takes over needs its own ANALYZE.
+        # Each table's rows at its last ANALYZE, which only MySQL needs. The key includes the database server, because
+        # one that takes over needs its own ANALYZE.
         self._rows_when_analyzed: dict[tuple[str, str], int] = {}
 
     def step(self) -> None:

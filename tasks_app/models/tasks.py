@@ -135,6 +135,7 @@ class Task(models.Model):
     superseded_by = IdField(null=True, db_comment="the later task that replaced this debounced one")
     is_debounced = models.BooleanField(null=True, db_comment="true if it was submitted with debounce, otherwise NULL")
     follows_id = IdField(null=True, db_comment="the started task with its debounce key that must end before it starts")
+    # A worker finds its completion records by this value. See `domain/core/records/origins.py`.
     origin = AsciiField(max_length=64, null=True, db_comment="identifies the work across replays and restores")
     unique_key = ExactTextField(
         max_length=128, null=True, db_comment="submissions with this key join the unfinished task"
@@ -280,6 +281,7 @@ class Attempt(models.Model):
     error = LongTextField(null=True, db_comment="the reported error, as JSON")
     late_report = LongTextField(null=True, db_comment="a report that arrived too late, kept as evidence")
     late_report_at = InstantField(null=True, db_comment="when the late report arrived")
+    # Its code may still be running after its lease has expired. Each renewal that its worker still sends extends this.
     runs_until = InstantField(null=True, db_comment="a lost attempt counts as running until then")
     has_ended = models.BooleanField(
         null=True, db_comment="true if its worker has reported an end without an outcome, otherwise NULL"

@@ -30,8 +30,8 @@ class Answer(Enum):
     LIMITED = "LIMITED"  # to a start: a limit has been reached since the claim; the reservation is released
     RENEWED = "RENEWED"
     RECORDED = "RECORDED"  # The step, or an answer that did not settle an inquiry, is stored.
-    COMMITTED = "COMMITTED"
-    ALREADY = "ALREADY"
+    COMMITTED = "COMMITTED"  # The outcome is stored.
+    ALREADY = "ALREADY"  # The item repeats a finish or a step that is already stored.
     INVALID = "INVALID"  # The item is malformed or not allowed. `Result.message` says why.
     RELEASED = "RELEASED"
     LOST = "LOST"  # to any other item: the worker no longer owns the attempt
@@ -53,9 +53,10 @@ class AttemptRef:
     namespace_id: str
     # True in a release that must undo the attempt's start: the claim has started it, but its code never ran.
     unsent: bool = False
-    # Whether `unsent` also applies to a task that is not safe to repeat, because a claim may have started it.
+    # Whether a claim may have started the task even though it is not safe to repeat. Otherwise, `unsent` is ignored for
+    # such a task.
     may_be_unsafe: bool = False
-    queue_scope: frozenset[str] | None = None
+    queue_scope: frozenset[str] | None = None  # the queues that the worker's credential is limited to; None for all
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,7 +197,7 @@ class FinishItem(Item):
     retryable: bool = True
     retry_after_ms: int | None = None
     wait: Wait | None = None  # The outcome WAITING has either this or `snooze`.
-    next: AttemptRef | None = None
+    next: AttemptRef | None = None  # a reserved task that the worker wants to start in this attempt's slot
     starter: Starter | None = None  # set if the reserved task `next` is to start in the same transaction
     connection_id: str = ""  # the connection whose slot this frees; a claim in the same transaction may refill it
     # Under the mode ON_REQUEST, the task is retried only if this is set. `digest` omits it, because stored digests do.
@@ -253,8 +254,8 @@ class Result:
     state: TaskState | None = None
     revision: int | None = None
     message: str | None = None  # why the item is INVALID, or why the progress of a renewal was dropped
-    code: str = "INVALID_ARGUMENT"
+    code: str = "INVALID_ARGUMENT"  # the error code that goes with `message`
     steps: tuple[RecordedStep, ...] = ()  # STARTED, for a worker that supports steps
-    next: Result | None = None
+    next: Result | None = None  # the answer to the start of a finish's `next`
     # Only with LOST to a renewal: the worker may keep running this Celery task, as no retry or replay replaces it.
     may_continue: bool = False

@@ -16,6 +16,7 @@ class Use(Enum):
 class Load:
     """Thread pools append to `processor_times`. The throttle reads that, and sets the rest."""
 
+    # Each measurement is a caller, what it used the time for, and the time.
     processor_times: deque[tuple[Hashable, Use, float]] = field(default_factory=lambda: deque(maxlen=10_000))
 
     # Whether the event loop still lags although busy callers are throttled. Periodic loops then pause between batches.

@@ -31,7 +31,7 @@ _SURROGATE = re.compile(r"\\u[dD][89a-fA-F]")
 _UNSTORABLE = re.compile("[\0\ud800-\udfff]")
 _STRUCTURE = re.compile(r'"(?:[^"\\]++|\\.)*+"?|[\[\]{},]', re.DOTALL)  # a string, a bracket or a comma
 _PLAIN_KEY_AND_COLON = re.compile(r'"([A-Za-z0-9_]{1,64})"[ \t\n\r]*:[ \t\n\r]*', re.ASCII)
-_EAGER_ROOT_MEMBERS_MAX = 64
+_EAGER_ROOT_MEMBERS_MAX = 64  # A root object with more members gets its nodes only on demand. See `_read`.
 _PATH_LEVELS_MAX = 6  # depth limit of an error's path; a deeper error is reported at its ancestor
 _PATH_CHILDREN_MAX = 5000  # Likewise for an error in a later child, because each costs a separate scan.
 
@@ -96,6 +96,7 @@ class JsonNode:
 
     @property
     def size(self) -> int:
+        """The number of an array's elements or of an object's members."""
         return len(self._value)
 
     @property
@@ -289,6 +290,7 @@ def _value_at(text: str, at: int) -> tuple[Any, int]:
 
 
 def _members(text: str, start: int, path: str, values: dict[str, Any] | None) -> Iterator[tuple[str, JsonNode]]:
+    """Yields a node for each member of the object at `start`. If its `values` are known, they are not parsed again."""
     at = _after_white_space(text, start + 1)
     if text[at : at + 1] == "}":
         return

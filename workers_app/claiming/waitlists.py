@@ -23,6 +23,7 @@ from workers_app.claiming.rounds import (
     WaitlistKey,
 )
 
+# What an announcement of work can name: a kind of object, and its ID.
 Location = tuple[Literal["queue", "namespace", "application"], str]
 
 
@@ -30,16 +31,18 @@ class Waitlists:
     def __init__(self, round_robin: ApplicationRoundRobin, pacer: Pacer, *, suspended_max: int) -> None:
         self._round_robin = round_robin
         self._pacer = pacer
-        self._suspended_max = suspended_max
+        self._suspended_max = suspended_max  # Beyond this many suspended waitlists, one is resumed early.
         self._by_key: dict[WaitlistKey, Waitlist] = {}
         self._by_location: dict[Location, dict[Waitlist, None]] = {}
         self._paced: dict[Connection, None] = {}
-        self._tickets = count(1)
+        self._tickets = count(1)  # A ticket numbers a request in the order of arrival, across all waitlists.
         self.suspended: OrderedDict[Waitlist, None] = OrderedDict()  # least recently used first
 
     def add_member(self, application: Application, claimant: Claimant, *, is_silent: bool = False) -> Membership:
-        """Returns the claimant's waitlists, and keeps them until `remove_member`. Under STRICT, one claim covers all of
-        a worker's queues, so they share one.
+        """Returns the claimant's waitlists, and keeps them until `remove_member`.
+
+        Each queue has its own, except under STRICT, where one claim covers all of a worker's queues. Such a worker has
+        a second waitlist for the times when it has no slot for an urgent task.
         """
         handler_refs = frozenset(claimant.handler_refs)  # The keys share this set, because it may have thousands.
 
@@ -121,7 +124,7 @@ class Waitlists:
         return [waitlist for waitlist in with_paced if not waitlist.is_suspended and waitlist.first() is None]
 
     def suspend(self, waitlist: Waitlist) -> None:
-        """The caller must then pass the waitlist to the round robin's `refresh`."""
+        """Stops a waitlist's turns. The caller must then pass it to the round robin's `refresh`."""
         waitlist.is_suspended = True
         waitlist.claims_that_left_tasks = 0
         self.suspended[waitlist] = None
@@ -133,7 +136,10 @@ class Waitlists:
     def announce_work(
         self, locations: Sequence[Location], *, handler_ref: int | None, resource_key: bool, is_certain: bool
     ) -> None:
-        """Resumes the waitlists that are in all of `locations` and could run the task. Put the narrowest first."""
+        """Resumes the waitlists that are in all of `locations` and could run the task. Put the narrowest first.
+
+        `is_certain` is false if there only may be work, so that the next claim is speculative.
+        """
         candidates = self._by_location.get(locations[0], {}) if locations else self._by_key.values()
         for waitlist in tuple(candidates):
             if waitlist.is_aware_of_work:  # This is common, because a batch announces each of its tasks.
@@ -240,6 +246,7 @@ class PendingRequests:
 
 
 def _is_blocked(connection: Connection) -> bool:
+    """Whether a request cannot be served now, so that a new one may displace it."""
     if connection.state is RequestState.RUNNING:
         return False
     is_paced = connection.state is RequestState.PACED

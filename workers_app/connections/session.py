@@ -112,7 +112,11 @@ class Session:
         self.offers.worker_answered()
 
     async def answer(self, message: client_messages.SequencedMessage) -> None:
-        """A long answer waits until the worker has read earlier data, unless leases depend on it (`renew`)."""
+        """Handles a message, and sends its answer.
+
+        A long answer waits until the worker has read earlier data. That of `renew` never waits, because leases depend
+        on it.
+        """
         kind = type(message).__name__.lower()
         telemetry.MESSAGES.labels(type=kind).inc()
         try:
@@ -200,6 +204,7 @@ class Session:
         await self._node.commit_queues.pool.run(work, key=self._connection.principal.application_id)
 
     def tick(self, now_us: int) -> None:
+        """Revokes or cancels the attempts whose leases or time limits have run out."""
         self.offers.tick(now_us)
         for attempt_id, reason in self.owned.due(now_us):
             if isinstance(reason, RevokeReason):
@@ -208,10 +213,12 @@ class Session:
                 self.send_cancel(attempt_id, reason)
 
     def on_attempt_revoked(self, attempt_id: str, reason: RevokeReason) -> None:
+        """Forgets an attempt that the worker no longer owns, and tells the worker if it was a reservation."""
         attempt = self.owned.drop(attempt_id)
         if attempt is not None:
             now_us = self._node.clock.now_us()
-            # An expired lease has another `reason` if the task's event arrives before `tick` notices the expiry.
+            # An event about the task can arrive before `tick` notices that the lease has expired. The
+            # `reason` is then a different one, so the time is checked too.
             if reason is RevokeReason.LEASE_LOST or attempt.lease_until <= now_us:
                 self.offers.lease_lost(now_us)
             # `revoke` is only for reservations. For a running attempt, the worker's next message is refused.
@@ -263,14 +270,14 @@ class Session:
 class WorkerDrain(Enum):
     NONE = auto()
     REQUESTED = auto()
-    ANSWERED = auto()
-    COMPLETE = auto()
+    ANSWERED = auto()  # The server has sent `draining`.
+    COMPLETE = auto()  # No attempt is left, so the server sends `drained`.
 
 
 class ServerDrain(Enum):
     NONE = auto()
     REQUESTED = auto()
-    CLOSE_WHEN_EMPTY = auto()
+    CLOSE_WHEN_EMPTY = auto()  # An operator's drain has revoked the unstarted attempts.
 
 
 class Drains:

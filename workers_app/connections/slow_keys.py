@@ -21,8 +21,9 @@ class SlowKeys:
         self._busy_until: dict[str, int] = {}  # by queue
 
     def current(self, now_us: int) -> frozenset[QueueAndKey]:
-        """Returns the slow keys, except while another queue is busy. That would keep the reserve full, so a slow key
-        would never get a free slot.
+        """Returns the slow keys, but none of a queue while a different queue is busy.
+
+        A slow key's task needs a free slot. The busy queue would keep the reserve full, so the key would never get one.
         """
         self._busy_until = {queue_id: until for queue_id, until in self._busy_until.items() if until > now_us}
         busy_queues = self._busy_until.keys()

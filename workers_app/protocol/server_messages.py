@@ -84,6 +84,7 @@ def _held(task: TaskRow) -> frames.HeldAttempt:
 
 
 def offer(claimed: Offer, capability: Capability, policy: Policy, queue_scope: frozenset[str] | None = None) -> str:
+    """`capability` is the task's handler, as the worker has announced it."""
     task = claimed.task
     is_running = task.state is TaskState.RUNNING
     lease_until = _timestamp(task.lease_until)
@@ -154,6 +155,7 @@ def inquired(*, re: int, inquiry: frames.Inquiry | None = None) -> str:
 
 
 def answered(*, re: int, outcome: Answered) -> str:
+    """Replies to the worker's answer to an inquiry."""
     task, fault = outcome.task, outcome.fault
     state, revision = (None, None) if task is None else (task.state.value, str(task.revision))
     code, message = (None, None) if fault is None else (fault.code, fault.message)
@@ -163,6 +165,7 @@ def answered(*, re: int, outcome: Answered) -> str:
 def answer(
     kind: Literal["started", "renewed", "stepped", "finished", "released"], *, re: int, items: Sequence[Result]
 ) -> str:
+    """Replies to a message with items, such as `start` or `finish`."""
     return _text(_ITEM_REPLIES[kind](re, [_item(result) for result in items]))
 
 
@@ -207,10 +210,12 @@ def resized(*, re: int, capacity: int) -> str:
 
 
 def draining(*, re: int, running: int) -> str:
+    """Replies to the worker's `drain`."""
     return _text(frames.Draining(re, running))
 
 
 def drained() -> str:
+    """Tells a draining worker that it owns no more attempts."""
     return _text(frames.Drained())
 
 
@@ -231,6 +236,7 @@ def cancel(*, attempt_id: str, reason: CancelReason) -> str:
 
 
 def drain() -> str:
+    """Begins a drain at the server's own request."""
     return _text(frames.NodeDrain())
 
 

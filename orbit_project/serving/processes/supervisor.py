@@ -45,7 +45,7 @@ class Supervisor:
         self._arguments = arguments
         self._stop_seconds = stop_seconds
         self._children: list[ServerChild] = []
-        self._waiting: list[socket.socket] = []
+        self._waiting: list[socket.socket] = []  # accepted connections that no process could take yet
         self._has_failed = self._is_accepting = False
         self._stopping = asyncio.Event()
 
@@ -62,6 +62,7 @@ class Supervisor:
         return not self._has_failed
 
     async def _supervise(self, number: int, metrics: str) -> None:
+        """Keeps one process running until the stop. `metrics` is the directory where all processes write theirs."""
         backoff = restart_backoff()
         was_ready = False
         while not self._stopping.is_set():
@@ -142,6 +143,7 @@ class Supervisor:
             asyncio.get_running_loop().remove_reader(self._listener)
 
     def _accept_batch(self) -> bool:
+        """Returns False if accepting must pause until a process reports."""
         for _ in range(ACCEPTS_AT_ONCE):
             try:
                 if self._waiting or not self._ready_children:
@@ -155,6 +157,7 @@ class Supervisor:
         return True
 
     def _dispatch(self, connection: socket.socket) -> None:
+        """Hands a connection to the least loaded process that takes it, or else keeps it waiting."""
         for child in sorted(self._ready_children, key=lambda child: child.load):
             if child.hand_over(connection):
                 return
@@ -187,10 +190,11 @@ class Receiver:
             raise EOFError
         self._unreported += 1
         self.report(held + 1)
+        # The kernel drops the descriptor if this process has reached its limit of open files.
         return socket.socket(fileno=descriptors[0]) if descriptors else None
 
     def report(self, held: int) -> None:
-        """A failure is ignored, because `take` detects a supervisor that has exited."""
+        """Sends a report. A failure is ignored, because `take` detects a supervisor that has exited."""
         try:
             self.channel.send(_REPORT.pack(held, self._unreported))
         except OSError:
@@ -219,7 +223,7 @@ class ServerChild(Child):
                 pass_fds=[descriptor],
                 process_group=0,  # only the supervisor receives Ctrl-C from the terminal, and forwards it once
             )
-        self.held = 0
+        self.held = 0  # the number of connections in its latest report
         self.is_ready = False
         # The supervisor's copies of the connections that it has sent, until the process reports that it has taken them.
         self.untaken: deque[socket.socket] = deque()
@@ -229,7 +233,7 @@ class ServerChild(Child):
         return self.held + len(self.untaken)
 
     def hand_over(self, connection: socket.socket) -> bool:
-        """Returns False if the process has exited or has stopped reading."""
+        """Sends a connection to the process. Returns False if that has exited or has stopped reading."""
         try:
             socket.send_fds(self.link, [_CONNECTION], [connection.fileno()])
         except OSError:
@@ -238,7 +242,7 @@ class ServerChild(Child):
         return True
 
     def read_reports(self) -> bool:
-        """Returns False once the link is closed."""
+        """Applies the reports that have arrived. Returns False once the link is closed."""
         try:
             data = self.link.recv(_READ_BYTES)
         except BlockingIOError:

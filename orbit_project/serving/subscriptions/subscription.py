@@ -1,8 +1,8 @@
 """Parses a subscriber's request, and selects its messages from the pages of the feed.
 
-If retention deletes an entry that a subscriber has not read, that *gap* ends the subscription. Entries from before the
-time `complete_from` are exempt, although those that remain are sent. A `Start`, which a cursor encodes, is a place with
-that time.
+If retention deletes an entry that a subscriber has not read, that *gap* ends the subscription. An entry from before the
+time `complete_from` causes no gap if it is deleted, but is still sent if it exists. A `Start`, which a cursor encodes,
+is a place together with that time.
 """
 
 import time
@@ -28,10 +28,13 @@ from tasks_app.limits import PAGE_LIMIT_MAX
 from tasks_app.models import Event, FeedEntryKind
 from tasks_app.states import Action
 
+# The allowed query parameters, and whether each may be given more than once.
 _REPEATABLE: Final = {"after": False, "events": False, "operations": False, "depth": True}
 
 
 class Page:
+    """One read of the feed, which a group shares. `end` is the position up to which it was read."""
+
     def __init__(self, reader: Principal, entries: Sequence[Event | Notification], end: int) -> None:
         self.entries = entries
         self.end = end
@@ -39,7 +42,7 @@ class Page:
         self._messages: dict[Start, str] = {}
 
     def message(self, entry: Event | Notification, since: int, complete_from: int) -> str:
-        """Subscribers with the same cursor share one encoded message."""
+        """Returns an entry's message. It is encoded only once for all subscribers with the same cursor."""
         assert entry.position is not None
         start = Start(Place(entry.position, since), complete_from)
         if start not in self._messages:
@@ -89,8 +92,8 @@ class Subscription:
         self.place = Place(max(position, page.end), since)
         self.is_behind = len(page.entries) == PAGE_LIMIT_MAX
         if not self.with_events and not self.is_behind:
-            # Exempt the events that this subscriber has declined, in case it later passes its cursor to `GET
-            # /v1/events`.
+            # This subscriber has declined events, so deleting the earlier ones must not count as a gap if it later
+            # passes its cursor to `GET /v1/events`. The time is rounded to the day so that subscribers share cursors.
             self._complete_from = max(self._complete_from, event_feed.start_of_day(process_now_us()))
         if self.are_depths_due:
             messages += self._changed_depths()
@@ -103,7 +106,7 @@ class Subscription:
         was_read = (entry.position or 0) <= self.place.position
         if was_read or from_datetime(entry.created_at) < self.place.since:
             return False
-        # A credential can be limited to some queues. A status belongs to no queue.
+        # A credential can be limited to some queues. The status of an operation intent belongs to no queue.
         return not isinstance(entry, Event) or self.principal.in_scope(entry.queue_id)
 
     def _require_permissions(self) -> None:

@@ -4,7 +4,7 @@ from weakref import WeakSet
 
 lazy from orbit_sdk.client.blocking import OrbitClient
 
-orbit: OrbitClient | None = None
+orbit: OrbitClient | None = None  # a client that simulates the server itself
 # The in-memory Orbits whose test has written to a Django project's outbox. Only these read the outbox automatically,
 # because other tests may have no database.
 with_outbox_entries: WeakSet[OrbitClient] = WeakSet()

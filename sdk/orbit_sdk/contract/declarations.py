@@ -38,6 +38,7 @@ class Fault(NamedTuple):
     is_too_large: bool = False  # The API has a separate error code for this.
 
     def at(self, path: str) -> Fault:
+        """Return the fault with `path` in front of its field, so that "name" becomes "items[3].name"."""
         separator = "." if path and self.field and not self.field.startswith("[") else ""
         return self._replace(field=f"{path}{separator}{self.field}")
 
@@ -52,6 +53,7 @@ class Message(Struct, forbid_unknown_fields=True, omit_defaults=True):
 
 
 def part_of(declaration: type[Message], name: str, members: Iterable[str]) -> type[Message]:
+    """Make a new declaration with only these members of `declaration`, and without its `conflicts`."""
     fields = {field.name: (field.name, field.type, field.default) for field in structs.fields(declaration)}
     return defstruct(name, [fields[member] for member in members], bases=(Message,), kw_only=True)  # type: ignore[return-value]
 
@@ -64,6 +66,7 @@ def doc(description: str) -> Meta:
 
 
 def count(lowest: int, highest: int) -> Meta:
+    """The number of a collection's elements, as part of the structure. `at_most` is the rule for values."""
     return Meta(min_length=lowest or None, max_length=highest)
 
 
@@ -204,6 +207,7 @@ def _field_checks(declaration: type[Message]) -> tuple[tuple[str, str, _NestedCh
 
 
 def _check_of(annotated: inspect.Type) -> _NestedCheck | None:
+    """Return one check for a type's own rule and those of its members or elements, or None if it has no rules."""
     info, extra, _ = unwrapped(annotated)
     own: Check | None = extra.get("check")
     if isinstance(info, inspect.StructType):

@@ -96,6 +96,7 @@ def decode(data: bytes | str, *, numbers: Numbers = Numbers.EXACT) -> Any:
 
 
 def _decode(text: str, numbers: Numbers, parse_int: Callable[[str], int]) -> Any:
+    """Parse the text. If an integer is too long for `int`, parse it again with the slower `_long_integer`."""
     try:
         return _decoder(numbers, parse_int).decode(text)
     except RecursionError:
@@ -186,7 +187,7 @@ def encode(value: Any, *, envelope_levels: int = 0) -> bytes:
 
 
 def encode_text(value: Any, *, level: int = 1) -> str:
-    """`level` is the value's depth, where 1 is the root."""
+    """Like `encode`, but return text. `level` is the value's depth in its document, where 1 is the root."""
     text = _ENCODER.encode(value) if is_plain(value, level) else _write(value, level)
     if not text.isascii():
         _check_utf8(text)
@@ -297,7 +298,7 @@ def split_lines(data: bytes) -> list[bytes]:
         try:
             json.loads(data, parse_int=str)
         except json.JSONDecodeError as error:
-            return error.doc.encode().splitlines()
+            return error.doc.encode().splitlines()  # `doc` is the whole text, decoded from the file's encoding.
     return []
 
 

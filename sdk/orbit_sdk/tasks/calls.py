@@ -74,6 +74,8 @@ class Tenants:
 
 
 class Outgoing(NamedTuple):
+    """A call that is ready to be submitted, with its idempotency key."""
+
     key: str
     is_new: bool  # The key is random, so no earlier call has it.
     template: SubmitTask  # shared by calls with the same options, so it has no payload
@@ -85,7 +87,7 @@ class Outgoing(NamedTuple):
 
 
 class CallBuilder:
-    """`base` has the task's name, queue, priority and start time."""
+    """Derives the keys and options of one task's calls. `base` has the task's name, queue, priority and start time."""
 
     def __init__(self, base: SubmitTask, options: TaskOptions, parameters: Parameters, scope: Scope) -> None:
         self._base = base
@@ -114,7 +116,7 @@ class CallBuilder:
 
 
 def submit_call(client: OrbitClient, call: Outgoing, definition: Definition, *, seconds: float) -> Accepted:
-    """Retry for up to `seconds` while the outcome is unknown. A repeat gets the earlier task."""
+    """Submit one call, and retry for up to `seconds` while the outcome is unknown. A repeat gets the earlier task."""
     look_up_queue(client, call.template.queue, seconds=seconds)  # This caches the queue's ID.
     return _submit(client, BatchItem(call.key, call.submission), definition, seconds)
 
@@ -257,7 +259,10 @@ class Definition(NamedTuple):
     other_forms: Callable[[str, SubmitTask], Sequence[SubmitTask]] = lambda key, task: ()
 
     def explains(self, different: Iterable[str]) -> bool:
-        """Whether a changed definition can explain a difference in each of these members of a submission."""
+        """Whether each of these differing members of a submission comes from the decorator, and not from the call.
+
+        The difference may then be due to a deploy, so the call still counts as a repeat.
+        """
         set_by_call = {_MEMBERS.get(name, name) for name in self.overridden}
         set_by_definition = set(OPTIONS) - set_by_call
         return all(_MEMBERS.get(name, name) in set_by_definition for name in different)
@@ -271,6 +276,8 @@ def find_earlier_call(
     The key is taken, so submitting the call in each form and under each name creates no task.
     """
     candidates = list(definition.other_forms(key, task))
+    # `is_call` recognizes a Django task or an App task, whose definition can change. Its current name is tried again
+    # too, because the conflict then lists the options that differ.
     if isinstance(task.payload, dict) and is_call(task.payload):
         candidates += [replace(task, handler=name) for name in (task.handler, *definition.aliases)]
     redefined = None

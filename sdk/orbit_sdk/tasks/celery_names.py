@@ -1,4 +1,4 @@
-"""Names Orbit's replacement in the error for one of Celery's options or methods."""
+"""Suggests Orbit's equivalent when a task is used with one of Celery's options or methods."""
 
 from collections.abc import Sequence
 
@@ -26,6 +26,7 @@ DJANGO_TASK_METHODS = {
 
 
 def advice_on_option(name: object, known: Sequence[str]) -> str:
+    """Return a sentence to append to the error for an unknown option, or nothing. `known` has the valid options."""
     if name == "rate_limit":
         return ". Instead of rate_limit, set start_rate on the queue"
     if name == "max_retries" and "retry" in known:

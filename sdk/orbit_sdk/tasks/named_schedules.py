@@ -22,6 +22,7 @@ lazy from orbit_sdk.tasks.schedules import SCHEDULE_MEMBERS, TaskPlan
 lazy from orbit_sdk.tasks.submission_rules import check_submission
 
 
+# A mixin that gives Django tasks and App tasks their methods for changing schedules.
 class Schedulable:
     __slots__ = ()
 
@@ -70,7 +71,10 @@ class Schedulable:
 def named_plan(
     schedule: Schedule, submission: SubmitTask, options: TaskOptions, task_names: Sequence[str], timezone: str
 ) -> TaskPlan:
-    """`task_names` has the task's current name, and then its aliases. `timezone` is the default."""
+    """Check a schedule and build its plan.
+
+    `task_names` has the task's current name, and then its aliases. `timezone` is the default.
+    """
     options.check_for_schedule(schedule)
     if submission.available_at is not None:
         raise ConfigError("a schedule cannot have run_after, because it sets the start time itself")
@@ -89,7 +93,7 @@ class ScheduleChange(NamedTuple):
     """One call of `set_schedule` or `delete_schedule`, which may wait in an outbox."""
 
     name: str
-    deleted: list[str]  # the names of the plans to delete
+    deleted: list[str]  # the plans to delete: those under the task's former names, and `name` in a deletion
     times: dict[str, Any]  # an interval, or a cron expression and a time zone
     task: SubmitTask | None  # None for a deletion
     own_options: list[str] | None = None  # the members of `task` that its call has chosen, which deploys do not change
@@ -97,8 +101,8 @@ class ScheduleChange(NamedTuple):
     def send(self, client: OrbitClient) -> None:
         if self.task is not None:
             _set_plan(client, self.name, self.times, self.task, self.own_options)
-        # With `renamed`, deleting "old:daily" also deletes "new:daily" if the task was renamed. After `_set_plan`, that
-        # would delete the plan that was just set.
+        # With `renamed`, the server also deletes a plan that had this name before its task was renamed. Only a deletion
+        # may ask for that, or it could delete the plan that `_set_plan` has just set.
         is_deletion = self.task is None
         for name in self.deleted:
             client.call(post("/v1/plans:delete", {"name": name, "renamed": is_deletion}, any_object))
@@ -119,6 +123,7 @@ def schedule_change(
 
 
 def _plan_names(task_names: Sequence[str], name: str) -> list[str]:
+    """Return the plan's name under each of the task's names. A former name that is too long never had a plan."""
     current, *former = dict.fromkeys(f"{task_name}:{name}" for task_name in task_names)
     checked_name(current, "the task's name together with the schedule's name")
     return [current, *(plan_name for plan_name in former if len(plan_name) <= NAME_LENGTH_MAX)]

@@ -37,13 +37,14 @@ def download(rows: Iterable[Row], columns: Sequence[str], *, name: str, file_for
 
 
 def _csv_lines(rows: Iterable[Row], columns: Sequence[str]) -> Iterator[str]:
-    writer = csv.writer(SimpleNamespace(write=lambda line: line))
+    writer = csv.writer(SimpleNamespace(write=lambda line: line))  # `writerow` then returns the line.
     yield _BYTE_ORDER_MARK + writer.writerow(columns)
     for row in rows:
         yield writer.writerow([_cell(row[name]) for name in columns])
 
 
 def _cell(value: Any) -> Any:
+    """Returns a value for a CSV cell. An apostrophe keeps a spreadsheet from running text as a formula."""
     if isinstance(value, datetime):
         return value.isoformat()
     if not isinstance(value, str):

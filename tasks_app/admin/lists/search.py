@@ -1,7 +1,7 @@
-"""Searches admin lists. Each search mode returns a `Match`, whose fields feed the list's `Scan` (see `paging.py`).
+"""Searches admin lists. Each search mode returns a `Match`, which tells the list's `Scan` how to find the rows.
 
-If indexes find at most `INLINE_MAX` rows, the condition is the list of their primary keys. Otherwise it is *broad*, and
-the list scans. Either way, no match is dropped. A match's `candidates` supply likely keys in place of that scan.
+If an index finds at most `INLINE_MAX` rows, the match's condition is the list of their primary keys. A condition with
+more rows is *broad*, and the list scans for them. Either way, no match is dropped.
 """
 
 from collections.abc import Callable, Sequence
@@ -20,18 +20,19 @@ from tasks_app.fields import AsciiField, as_ascii
 
 ALL_MODES: Final = "all"
 INLINE_MAX: Final = 5_000
-SPAN_ROWS_MAX: Final = 50_000
+SPAN_ROWS_MAX: Final = 50_000  # the most rows that are read to find the range of their keys
 
 
 @dataclass(frozen=True, slots=True)
 class Match:
-    """`in_range` is a cheaper form of `condition` for one range of primary keys."""
+    """The `condition` for the rows that one search mode finds, and how to find them cheaply."""
 
     condition: Q
-    is_indexed: bool = False
+    is_indexed: bool = False  # An index finds all the rows, so the list need not scan.
+    # Makes a cheaper form of `condition` for one window's lowest and highest key.
     in_range: RangeCondition | None = None
-    key_range: Q = field(default_factory=Q)
-    candidates: Candidates | None = None
+    key_range: Q = field(default_factory=Q)  # No row outside this range of primary keys matches.
+    candidates: Candidates | None = None  # supplies keys that include every match, which are read instead of scanning
     is_final: bool = False  # the term can mean nothing else, so other modes are left out
 
     @property
@@ -53,7 +54,7 @@ class SearchMixin:
     model: Any
     get_queryset: Callable[[HttpRequest], QuerySet[Any]]
     search_fields: Any  # "=name" matches the whole value and "^name" a prefix. Both are case-sensitive.
-    unindexed_search: tuple[str, ...] = ()
+    unindexed_search: tuple[str, ...] = ()  # the `search_fields` that have no index, which form the mode "scan"
     indexed_search_label: Any = None
 
     def get_search_results(
@@ -138,12 +139,13 @@ def _any_of(matches: Sequence[Match]) -> Match:
 
 
 def _advise(scan: Scan, match: Match, rows: QuerySet[Any]) -> QuerySet[Any]:
-    """Records in `scan` how to find the matching rows, and returns them."""
+    """Records in `scan` how to find the rows that `match` selects from `rows`, and returns those."""
     if match.is_indexed:
-        # The match lists its primary keys. That beats the index range or candidates that a filter has set.
+        # A filter may have chosen a part of an index (`narrowed`) or candidates. The match's own index is better.
         scan.is_indexed, scan.narrowed, scan.candidates = True, None, None
     scan.candidates = scan.candidates or match.candidates
     scan.key_range &= match.key_range
+    # With `in_range`, each window applies the search itself, so it needs the rows without the search condition.
     scan.unsearched, scan.search_in_range = rows.filter(match.key_range), match.in_range
     return rows.filter(match.condition, match.key_range)
 
@@ -186,5 +188,6 @@ def span_of(rows: QuerySet[Any]) -> tuple[Any, Any] | None:
 
 
 def few_values(rows: QuerySet[Any], column: str) -> list[Any] | None:
+    """Returns a column's values, or None if there are more than `INLINE_MAX`."""
     values = list(rows.order_by().values_list(column, flat=True)[: INLINE_MAX + 1])
     return values if len(values) <= INLINE_MAX else None

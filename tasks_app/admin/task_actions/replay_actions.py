@@ -58,6 +58,8 @@ ACTIONS = AdminActions(seen=seen_state)
 
 @dataclass(frozen=True)
 class EditingReplay(AdminAction):
+    """A replay with edited input. Its form shows a payload, so it needs two rights besides its own."""
+
     def is_allowed_for(self, operator: Operator) -> bool:
         return super().is_allowed_for(operator) and operator.may(Right.REPLAY) and operator.may(Right.READ_PAYLOAD)
 
@@ -110,6 +112,7 @@ class ReplayForm(ReasonForm):
     preselects_steps: ClassVar[bool] = True
 
     steps = fields.Radios(label=_("Recorded steps and signals"), required=False)
+    # The operator's confirmation of starting over.
     checked = forms.BooleanField(
         label=_("If I start over, I accept that completed work is repeated."),
         required=False,
@@ -122,6 +125,7 @@ class ReplayForm(ReasonForm):
         priority_help = _("Leave empty to keep the priority %(priority)s.")
         self.fields["priority"].help_text = priority_help % {"priority": self.target.priority}
         records = Records(self.target.pk)
+        # The records show only the children of gathers, so the task's links to its children are checked too.
         has_children = records.has_children() or _has_children(self.target)
         if repeated := _repeated_by_starting_over(records, has_children=has_children):
             self.fields["checked"].help_text = repeated
@@ -383,6 +387,7 @@ def _names(steps: Sequence[Step]) -> str:
 
 
 def _has_children(task: Task) -> bool:
+    """Whether the task has submitted any child. Those of the originals that a replay continues count too."""
     with reading() as tx:
         parent_ids = with_continued_originals(tx.rows, task.pk)
     return Child.objects.filter(parent_id__in=parent_ids).exists()

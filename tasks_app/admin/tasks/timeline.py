@@ -94,7 +94,7 @@ class Timeline:
     def __init__(self, task: Task, children: Children, *, now: datetime, may_read: bool, page: int | str) -> None:
         self.task, self.children, self.may_read, self._page_number = task, children, may_read, page
         self.has_ended = task.state in FINAL_STATES
-        self.end = task.finished_at or now
+        self.end = task.finished_at or now  # where the bars of unfinished rows end
 
     @cached_property
     def page(self) -> Any:
@@ -172,6 +172,7 @@ class Timeline:
 
     @property
     def _stopped_at(self) -> datetime:
+        """When the latest attempt ended. It is now if that still runs, and the task's creation if there was none."""
         latest = self._attempts.get(self.task.attempts)
         if latest is None:
             return self.task.created_at
@@ -187,6 +188,7 @@ class Timeline:
         return list(entries.order_by("audit_id"))
 
     def _run_now_rows(self, attempt: int) -> Iterator[Row]:
+        """Yields a row for each time that an operator made the task due before this attempt."""
         for audit_row in self._run_now_entries:
             data = json.loads(audit_row.data or "{}")
             if data["attempt"] == attempt:
@@ -332,6 +334,7 @@ class Timeline:
         is_latest = not any(
             other.kind is Kind.GATHER and other.first.number > activity.first.number for other in self._activities
         )
+        # The task is still waiting for this gather's children.
         if is_latest and self._is_suspended and self._wait is not None and self._wait.child_id is not None:
             return None
         children = Task.objects.filter(task_id__in=activity.child_ids, namespace_id=self.task.namespace_id)
@@ -340,12 +343,14 @@ class Timeline:
         return None if totals["unfinished"] or finished_at > self.end else finished_at
 
     def _pending(self, kind: str, name: str, start: datetime | None, until: datetime | None = None) -> Row:
+        """Returns the row of a wait that has not ended by itself."""
         if self.has_ended:
             return Row(kind, name, _("Interrupted"), "neutral", start, self.end)
         notes = [] if until is None else [_("Until %(time)s") % {"time": exact_time(until)}]
         return Row(kind, name, _("Waiting"), "waiting", start, self.end, notes=notes)
 
     def _unrecorded_waits(self) -> Iterator[Row]:
+        """Yields the parts of the latest wait that no activity shows."""
         wait = self._wait
         if wait is None or not (self._is_suspended or self.has_ended):
             return
@@ -412,12 +417,13 @@ def _loss_notes(attempt: Attempt) -> list[str]:
 
 
 def _error_text(attempt: Attempt) -> str:
-    """Names a retried attempt's exception class, which the page shows nowhere else once the task has succeeded."""
+    """Returns the error's message. A retry also gets its exception class, which a succeeded task shows nowhere else."""
     code = json.loads(attempt.error or "{}", parse_int=str).get("code") if is_retry(attempt) else None
     return ": ".join(filter(None, (code, error_message(attempt.error))))
 
 
 def place(rows: Sequence[Row]) -> None:
+    """Gives each row its bars, on an axis that spans all the rows."""
     if (span := _span(rows)) is None:
         return
     earliest, latest = span

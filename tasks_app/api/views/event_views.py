@@ -26,7 +26,9 @@ TAG: Final = "events"
 
 class _Events(Endpoint):
     def serialize(self, event: Event, since: int = 0, complete_from: int = 0) -> Document:
-        # `since` and `complete_from` go into the cursor; see orbit_project/serving/subscriptions/.
+        # An event that has no position in the feed yet is named by its ID. The cursor also carries two times: its
+        # reader skips the events before `since`, and needs no error if retention deletes one from before
+        # `complete_from`.
         place = event.event_id if event.position is None else Place(event.position, since)
         return event_document(event, feed_cursor(self.principal, place, complete_from))
 
@@ -87,20 +89,28 @@ class Feed(_Events):
         start = self._start()
         (after, since), complete_from = start
         feed_page = event_feed.read_feed(self.principal, limit=limit, after=after, since=since)
+        # Fail if retention has deleted unread events. This follows the read, so that it also covers a deletion during
+        # it.
         require_no_gap(self.principal, [FeedEntryKind.EVENT], start)
         end = Place(feed_page.next_position, since)
         items = [self.serialize(event, since, complete_from) for event in feed_page.events]
         document: Document = {"items": items, "next_cursor": feed_cursor(self.principal, end, complete_from)}
+        # The server's time lets a client ask for recent events without trusting its own clock.
         if self.query.text("after") == NOW:
             document["read_at"] = format_rfc3339(database_now_us())
         response = self.respond(document)
         if not items:
             watched = {"namespace_id": self.principal.namespace_id, "complete_from": complete_from, **end._asdict()}
+            # The server holds the empty response back, and runs this view again if an event arrives in time.
             long_polling.delay_response(self.http, response, wait_ms, kind="events", **watched)
         return response
 
     def _start(self) -> Start:
-        """Resumes at a long poll's position. Evaluating `after=now` again would skip the event that woke it."""
+        """Returns where to read from.
+
+        A long poll that runs again resumes at its position. Evaluating `after=now` again would skip the event that woke
+        it.
+        """
         wait_state = long_polling.earlier_wait(self.http)
         if "position" in wait_state:
             return Start(Place(wait_state["position"], wait_state["since"]), wait_state["complete_from"])

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from django.db.backends.postgresql.base import DatabaseWrapper
 
-# The two drivers share no types, and only one of them is installed.
+# The two drivers share no types, and either of them may be missing.
 type Connection = Any
 type Cursor = Any
 driver: Final[Any] = vars(DatabaseWrapper)["Database"]
@@ -35,6 +35,7 @@ def return_bytes(connection: Connection) -> None:
 
 @contextmanager
 def collected_warnings(connection: Connection) -> Iterator[list[str]]:
+    """Yields a list that receives the notices that the server sends during the block."""
     if IS_PSYCOPG2:
         connection.notices.clear()
         yield connection.notices

@@ -63,8 +63,9 @@ WAS_UNDONE: Final = Q(
     state=TaskState.CANCELED,
     replayed_from__isnull=False,
 )
-# Matches the tasks that can be replayed together: they have no unique key, sequence, parent or steps to pass on, and no
-# *uncounted* attempt, such as one that ended in a wait and so raised `max_attempts`.
+# Matches the tasks that can be replayed together. They have no unique key, sequence, parent or steps to pass on. Nor do
+# they have an *uncounted* attempt, which is one that used up no retry, for example because it ended in a wait. Each of
+# those has raised `max_attempts` by one, and a replay must not inherit that.
 IS_ORDINARY: Final = Q(
     ~Exists(Child.objects.filter(child_id=OuterRef("pk"))),
     ~Exists(Step.objects.filter(task_id=OuterRef("pk"))),
@@ -162,10 +163,10 @@ def replay_together(
     actor: Actor | None,
     operation: Operation,
 ) -> dict[str, Receipt | OrbitError]:
-    """Replays tasks that match `IS_ORDINARY` in one transaction.
+    """Replays tasks that match `IS_ORDINARY` in one transaction. `revisions` has each one's expected revision, by ID.
 
-    It may stop early, and replays none if any task is unsuitable. Raises Unavailable if the replays may or may not
-    exist.
+    It may stop early, and then returns outcomes only for the first tasks. It replays none if any task is unsuitable.
+    Raises Unavailable if the replays may or may not exist.
     """
     found = with_ids(Task, list(revisions)).filter(IS_ORDINARY).select_related("handler", "resource")
     sources = {source.task_id: source for source in found if source.namespace_id == principal.namespace_id}
@@ -263,6 +264,7 @@ def _replay_digest(
 
 
 def _added_attempts(task: Task) -> int:
+    """Returns by how much the task's uncounted attempts have raised its `max_attempts`."""
     if mode_of(task.retry_mode, task.retry_on_request) == RetryMode.NEVER:
         return 0
     with reading() as tx:
@@ -312,12 +314,13 @@ def _expires_in_ms(task: Task) -> int | None:
 
 
 def _lock_with_parent(tx: Tx, task_id: str) -> dict[str, TaskRow]:
+    """Locks a task and its parent, if it has one, and returns their rows by ID."""
     parent_ids = Child.objects.filter(child_id=task_id).values_list("parent_id", flat=True)
     return lock(tx, [task_id, *parent_ids])
 
 
 def _require_replayable(source: Task, row: TaskRow | None, revision: int | None) -> TaskRow:
-    """`row` is the locked original. `source` was read without a lock, before its steps were read."""
+    """Returns `row`, the locked original, or raises. `source` is the same task as read earlier, before its steps."""
     if row is None:
         raise errors.NotFound(NO_SUCH_TASK)
     if row.replayed_as is not None:
@@ -357,6 +360,7 @@ def _mark_replayed(
 ) -> None:
     data = {"replayed_as": replay_id}
     ledger.note(row, event=EventType.REPLAYED, data=data, changes=data)
+    # `note` has already raised the row's revision, and the audit entry needs the one before.
     ledger.write_audit(actor, "task.replayed", row, revision=row.revision - 1, reason=reason, data=data | audit_data)
 
 

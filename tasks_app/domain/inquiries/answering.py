@@ -45,7 +45,11 @@ class Answered(NamedTuple):
 
 
 def answer(respondent: Respondent, reply: Reply) -> Answered:
-    """Returns COMMITTED if the reply decided the task, LOST if the inquiry is closed, else RECORDED or INVALID."""
+    """Applies a worker's reply to an inquiry.
+
+    The status is COMMITTED if the reply decided the task, LOST if the inquiry is closed, INVALID if the reply has a
+    fault, and otherwise RECORDED.
+    """
 
     def run(tx: Tx) -> Answered:
         reload_principal(tx, respondent.credential_id).require(Action.WORKERS_CONSUME)
@@ -85,7 +89,7 @@ def _apply(tx: Tx, inquiry: Inquiry, row: TaskRow, respondent: Respondent, reply
     actor = Actor(ActorKind.CREDENTIAL, respondent.credential_id)
     try:
         decide(tx, row, _verdict(inquiry, reply, respondent.worker_name), actor)
-    except FailedPrecondition as step_limit:
+    except FailedPrecondition as step_limit:  # The result exceeds the limits on steps.
         return _record(tx, inquiry, replace(reply, fault=step_limit))
     return Answered(Answer.COMMITTED, row)
 
@@ -121,6 +125,7 @@ def _has_canceled_ancestor(row: TaskRow) -> bool:
 
 
 def _use_retry(inquiry: Inquiry) -> bool:
+    """Counts one more automatic retry of the inquiry's step, or of the whole task. Returns False if none is left."""
     retries: dict[str, int] = json.loads(inquiry.retries)
     name = inquiry.step or ""
     used = retries.get(name, 0)

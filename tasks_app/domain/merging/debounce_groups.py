@@ -1,14 +1,16 @@
 """Tracks debounced submits, so that only the last task of each debounce group runs.
 
 A group's submits have the same queue, handler and debounce key. The group is *open* until its newest task starts or
-ends. The next group's tasks *follow* a started task: claims wait for its end. That includes an ended task with `losses`
-(expired leases), whose worker may still be running it.
+ends, and each submit meanwhile replaces that task. A later submit begins the next group, which reuses the row.
+
+Two tasks with one key must not overlap. So a new task *follows* the one that last started: claims wait for that one's
+end. This also applies to an ended task with `losses` (expired leases), whose worker may still be running it.
 
 A submit locks the row of its group and then the group's newest task. The first lock serializes the submits, and the
 second decides the race with a worker that starts the task.
 
-Calls from an outbox can arrive out of order, so each has its *position* there. The waiting task replaces a *late* call,
-which was written before it.
+Calls from an outbox can arrive out of order, so each brings its *position* in that outbox. A call is *late* if it was
+written before the call of the waiting task. Its own task is then canceled, and the waiting task stays.
 """
 
 import hashlib
@@ -32,9 +34,11 @@ from tasks_app.states import NOT_STARTED, UNFINISHED, EventType, TaskState
 
 
 class GroupRow(NamedTuple):
+    """A row of `orbit_burst`. The last three fields are the position of the newest call from an outbox."""
+
     burst_id: str
-    task_id: str
-    began_at: int
+    task_id: str  # the group's newest task
+    began_at: int  # the time of its first call, from which `max_wait` counts
     outbox_id: str | None = None
     outbox_position: int | None = None
     written_at: int | None = None
@@ -55,12 +59,12 @@ class DebounceGroups:
     """One transaction's groups. Pass each new task to `add`, then write with `store` and `cancel_replaced`."""
 
     def __init__(self, locked: Iterable[GroupRow], tasks: Mapping[str, TaskRow]) -> None:
-        self.replaced: dict[str, _Replacement] = {}
-        self.merging_calls: list[MergingCall] = []
+        self.replaced: dict[str, _Replacement] = {}  # by the ID of the task to cancel
+        self.merging_calls: list[MergingCall] = []  # tells `merged_calls.py` which task now does each call's work
         self.follows: dict[str, str | None] = {}  # by new task: the task that it follows
-        self._tasks = tasks
-        self._last_started: dict[str, str | None] = {}  # by group: the task to follow
-        self._stored: set[str] = set()
+        self._tasks = tasks  # the locked newest tasks, by ID
+        self._last_started: dict[str, str | None] = {}  # by group: the task that a new one must follow
+        self._stored: set[str] = set()  # the groups that have a row already
         self._open: dict[str, OpenGroup] = {}
         self._changed: dict[str, GroupRow] = {}
         self._positions: dict[str, Position | None] = {}
@@ -80,6 +84,7 @@ class DebounceGroups:
         return None if group_id is None else self._open.get(group_id)
 
     def add(self, new: NewTask) -> None:
+        """Makes a new task its group's newest, in place of the waiting one. A late call is itself replaced instead."""
         group_id = _group_id(new.submission.request)
         debounce = new.submission.request.debounce
         if group_id is None or debounce is None:

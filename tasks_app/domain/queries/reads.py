@@ -69,6 +69,7 @@ class TaskView:
         )
 
 
+# The SQL for the fields of `TaskView` that are not plain columns. `payload` and `result` are filled in for each query.
 _EXPRESSIONS: Final = {
     "handler": "h.handler",
     "handler_version": "h.handler_version",
@@ -80,6 +81,7 @@ _EXPRESSIONS: Final = {
 }
 _FIELDS: Final = [field.name for field in fields(TaskView)]
 _RETRY, _TAGS = _FIELDS.index("retry"), _FIELDS.index("tags")
+# After the fields come the other columns of the retry policy, which `_view_of_row` combines into `retry`.
 _COLUMNS: Final = (
     ", ".join(_EXPRESSIONS.get(name, f"t.{name}") for name in _FIELDS)
     + ", t.retry_on_request, t.max_attempts, t.initial_backoff_ms, t.max_backoff_ms, t.multiplier"
@@ -107,7 +109,7 @@ def get(principal: Principal, task_id: str) -> TaskView:
 
 
 def find(principal: Principal, task_id: str) -> TaskView | None:
-    """The caller must have checked the right to see the task."""
+    """Like `get`, but returns None for a missing task, and leaves it to the caller to check the queue scope."""
     sql = f"SELECT {_ALL_COLUMNS} FROM orbit_task t{_JOINS} WHERE t.task_id = %s AND t.namespace_id = %s"
     with reading() as tx:
         row = tx.row(sql, [task_id, principal.namespace_id])
@@ -130,5 +132,6 @@ def summaries(task_ids: Sequence[str], *, with_results: bool = False) -> list[Ta
 
 
 def children_sql(tx: Tx) -> str:
+    """Returns the tables of a FROM clause that joins each link `c` to its child task `t`."""
     by_parent, by_id = tx.dialect.force_index("child_of_parent"), tx.dialect.force_primary_key()
     return f"orbit_child c{by_parent} JOIN orbit_task t{by_id} ON t.task_id = c.child_id"

@@ -23,8 +23,9 @@ from tasks_app.models import Application, FairnessKey, HandlerPause, Namespace, 
 from tasks_app.states import Policy
 
 COUNTED_MAX: Final = 1000
-AGED_MAX: Final = 100  # tasks read at each end of a namespace's index, to find the oldest and the newest
-GROUPED_MAX: Final = 5000
+# How many tasks are read at each end of a namespace's index, to find their ages. It is unrelated to the policy AGED.
+AGED_MAX: Final = 100
+GROUPED_MAX: Final = 5000  # the most dead letters of one namespace that `dead_groups` reads
 SILENT_NODE_SECONDS: Final = 30
 LATE_SECONDS: Final = 15  # Sweeps and schedules that have been due for this long are `late`.
 FAILING_WEBHOOK_SECONDS: Final = 300  # a receiver that is only restarting needs no operator
@@ -46,7 +47,7 @@ class AttentionSummary:
     latest: Sequence[int] = ()  # times of the newest `AGED_MAX` items, in order; empty if unknown
     is_minimum: bool = False  # there may be more than `count`
     waiting: int | None = None  # tasks that these items keep from starting, capped like `count`
-    ends_at: int | None = None
+    ends_at: int | None = None  # when the last of these holds ends
 
     @property
     def count_text(self) -> str:
@@ -96,7 +97,7 @@ def tasks_needing_attention(kind: str, tenants: Tenants = None) -> AttentionSumm
 
 
 def count_needing_attention(kind: str, tenants: Tenants = None) -> AttentionSummary:
-    """Unlike `tasks_needing_attention`, this reads no task row."""
+    """Returns only the count of `tasks_needing_attention`, which needs no task row."""
     namespaces = filter_by_tenants(Namespace.objects.all(), "application_id", tenants).values_list(
         "namespace_id", flat=True
     )
@@ -124,6 +125,7 @@ def paused_functions(tenants: Tenants = None) -> AttentionSummary:
 
 
 def late(tenants: Tenants = None) -> AttentionSummary:
+    """Reports the applications whose sweeps or schedules are overdue, which shows that the servers are behind."""
     with reading() as tx:
         due_by = tx.now_us - LATE_SECONDS * US_PER_SECOND
         overdue_since = dict(due_by_application(tx, due_by))
@@ -210,7 +212,7 @@ def backlog(tenants: Tenants = None) -> list[tuple[QueueLoad, list[PriorityBackl
 
 
 def starving(tenants: Tenants = None) -> AttentionSummary:
-    """For speed, only a long queue's first tasks are read."""
+    """Reports the queues with a starving priority. For speed, only the first tasks of a long queue are read."""
     queues = filter_by_tenants(Queue.objects.filter(unfinished__gt=0), "application_id", tenants)
     starved: list[tuple[int, str]] = []
     is_minimum = False
@@ -244,7 +246,7 @@ class DeadGroup:
 
 
 def dead_groups(tenants: Tenants = None) -> tuple[list[DeadGroup], bool]:
-    """Also returns whether some dead letters may have been left out."""
+    """Groups the dead letters by queue, handler and error code. Also returns whether some may have been left out."""
     groups: list[DeadGroup] = []
     is_truncated = False
     namespaces = filter_by_tenants(Namespace.objects.all(), "application_id", tenants)
@@ -275,7 +277,7 @@ def held_queues(tenants: Tenants = None) -> AttentionSummary:
 
 
 def held_keys(tenants: Tenants = None) -> AttentionSummary:
-    """No index has the times of holds, so keys are read only if their queue reports one."""
+    """Reports the fairness keys on hold. No index has their times, so only queues that report a hold are searched."""
     now_us = database_now_us()
     queues = filter_by_tenants(Queue.objects.filter(keys_held_until__gt=now_us), "application_id", tenants)
     held = FairnessKey.objects.filter(queue_id__in=list(queues.values_list("pk", flat=True)), held_until__gt=now_us)

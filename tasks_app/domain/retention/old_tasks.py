@@ -3,7 +3,7 @@
 A tree of tasks stays usable while parts of it are deleted (docs/internals/decisions/history.md). A project knows a tree
 by its top's ID, so the top stays while any descendant is live. The tasks below it are deleted as usual. Their outcomes
 are added to their parents' counts, and their descendants are *linked* to the nearest remaining ancestor, so that a
-cancel still finds them. An endless chain of tasks therefore does not pile up.
+cancel still finds them. So if each task submits the next one forever, only the first and the recent ones are kept.
 """
 
 from collections import Counter, defaultdict
@@ -28,6 +28,7 @@ from tasks_app.domain.workflows.inheritance import NEVER_STARTED
 from tasks_app.models import Child, Descendant, PrunedChildren, SequencePlace, Task
 from tasks_app.states import Steps, TaskState
 
+# Whether the task `t` has a child, or a descendant that is linked to it.
 _HAS_LINKS: Final = (
     "(SELECT g.parent_id FROM orbit_child g WHERE g.parent_id = t.task_id LIMIT 1) IS NOT NULL"
     " OR (SELECT g.ancestor_id FROM orbit_descendant g WHERE g.ancestor_id = t.task_id LIMIT 1) IS NOT NULL"
@@ -48,6 +49,8 @@ def dead_letters_days() -> int:
 
 
 def find_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Found:
+    """Reads up to `size` tasks that come after the ID `after`, and returns those that can be deleted."""
+    # The time comes from `cutoff` instead of the clock, because a caller may ask about yesterday's cutoff.
     now_us = assumed_now(cutoff, settings.ORBIT.retain_tasks_days)
     columns = "finished_at, attempts, attention, sequence_key, replayed_as"
     rows, continue_after = kind.oldest_rows(tx, "orbit_task", "task_id", columns, after, cutoff, size)
@@ -128,6 +131,7 @@ def find_overdue_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Found:
 
 
 def delete_tasks(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
+    """Deletes those of the tasks that nobody has locked, and returns their number. Dead letters are audited."""
     unlocked = with_ids(Task, task_ids).select_for_update(skip_locked=True).filter(finished_at__lt=cutoff)
     rows = unlocked.order_by("pk").values_list("namespace_id", "attention", *ExpiredTask._fields, named=True)
     tasks = detach(tx, [ExpiredTask(*columns) for _, _, *columns in rows])
@@ -142,6 +146,7 @@ def delete_tasks(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
 
 
 def delete_locked_tasks(tx: Tx, tasks: Sequence[ExpiredTask], *, run_first: Sequence[Query] = ()) -> int:
+    """Deletes the tasks and their rows in other tables, after the statements `run_first`. Returns their number."""
     task_ids = [task.task_id for task in tasks]
     tagged_ids = [task.task_id for task in tasks if task.tags is not None]
     statements = list(run_first)
@@ -156,7 +161,7 @@ def delete_locked_tasks(tx: Tx, tasks: Sequence[ExpiredTask], *, run_first: Sequ
 
 
 def deletable_among(expired: Sequence[str], parents: dict[str, str]) -> list[str]:
-    """Returns the expired tasks that no replay of an unsuccessful parent needs.
+    """Returns the expired tasks that no replay of an unsuccessful parent needs. `parents` maps child IDs to parent IDs.
 
     If the parent has steps or signals, its replay would read all its children. Otherwise it would submit again those
     that never started.
@@ -202,10 +207,12 @@ class ExpiredTask(NamedTuple):
 def tops_of_live_trees(tx: Tx, task_ids: Collection[str], is_live: str, params: Sequence[Any]) -> set[str]:
     """Returns the tasks that have no ancestor, and a descendant `t` that meets the SQL condition `is_live`."""
     with_links = _matching(tx, task_ids, _HAS_LINKS, ())
+    # This maps each task of the current level to the top of its tree. The first level is the tops themselves.
     top_by_task = {task_id: task_id for task_id in with_links - ancestors_of(tx, with_links).keys()}
     matters = f"{is_live} OR t.replayed_as IS NOT NULL OR {_HAS_LINKS}"  # This leaves out the expired leaves.
     live_tops: set[str] = set()
-    while top_by_task:  # Each pass descends one level, and includes its replays.
+    # Each pass descends one level, and includes the replays of its tasks. A tree is left once it has a live task.
+    while top_by_task:
         rows = tasks_below(tx, top_by_task, "t.task_id, t.replayed_as", where=matters, params=params)
         generation = {task_id: top_by_task[upper_id] for upper_id, _, task_id, _ in rows}
         replayed = [task_id for _, _, task_id, replayed_as in rows if replayed_as is not None]
@@ -237,6 +244,7 @@ def detach(tx: Tx, tasks: Sequence[ExpiredTask]) -> list[ExpiredTask]:
     remaining = _remaining_ancestors(nearest, deleted_ids={task.task_id for task in tasks})
     if not remaining:
         return list(tasks)
+    # Only an ended ancestor can be deleted meanwhile, so only those are locked.
     ended_ids = {ancestor.task_id for ancestor in remaining.values() if ancestor.has_ended}
     lockable = with_ids(Task, ended_ids).select_for_update(skip_locked=True)
     busy_ids = ended_ids - set(lockable.values_list("pk", flat=True))
@@ -250,6 +258,7 @@ def detach(tx: Tx, tasks: Sequence[ExpiredTask]) -> list[ExpiredTask]:
 
 
 def _remaining_ancestors(nearest: Mapping[str, Ancestor], deleted_ids: Collection[str]) -> dict[str, Ancestor]:
+    """Maps each task to its nearest ancestor that is not being deleted with it."""
     remaining = {}
     for task_id in nearest:
         ancestor: Ancestor | None = nearest[task_id]
@@ -261,6 +270,7 @@ def _remaining_ancestors(nearest: Mapping[str, Ancestor], deleted_ids: Collectio
 
 
 def _link_descendants(tx: Tx, ancestors: Mapping[str, Ancestor]) -> None:
+    """Links the tasks directly below each deleted task to that task's remaining ancestor."""
     # A cancel needs no link to a succeeded task without descendants, because that task cannot be replayed.
     rows = tasks_below(tx, ancestors, "t.task_id", where=f"t.state <> 'SUCCEEDED' OR {_HAS_LINKS}")
     links = [
@@ -274,6 +284,7 @@ def _link_descendants(tx: Tx, ancestors: Mapping[str, Ancestor]) -> None:
 
 
 def _count_for_parents(tasks: Sequence[ExpiredTask], ancestors: Mapping[str, Ancestor]) -> None:
+    """Adds the outcomes of deleted children to their remaining parents' `PrunedChildren`."""
     states_by_parent: dict[str, Counter[str]] = defaultdict(Counter)
     for task in tasks:
         ancestor = ancestors.get(task.task_id)

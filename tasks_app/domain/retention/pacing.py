@@ -17,22 +17,25 @@ READ_ROWS_MIN: Final = 20
 CHUNK_ROWS_MIN: Final = 5
 BATCH_SECONDS_TARGET: Final = 0.04
 LATEST_CHUNK_START_SECONDS: Final = 0.025  # leaves room for a slow last chunk: a batch may hold its locks for 0.1 s
-PAUSE_RATIO: Final = 4
+PAUSE_RATIO: Final = 4  # the pause after a batch, as a multiple of its working time
 PAUSE_SECONDS_MIN: Final = 0.01
 PAUSE_SECONDS_MAX: Final = 2.0
 
-PROBES: Final = 3
+PROBES: Final = 3  # queries that `WorkClock.calibrate` times
 
 
 def rows_of_next_read(rows: int, *, took: float) -> int:
+    """Returns how many rows the next batch reads, if deleting the expired ones among `rows` took `took` seconds."""
     return _within_bounds(_rows_within_target(rows, took), previous=rows, minimum=READ_ROWS_MIN)
 
 
 def rows_of_first_chunk(rows: int, *, took: float) -> int:
+    """Returns the size of the next batch's first chunk, if this batch's `rows` took `took` seconds."""
     return _within_bounds(_rows_within_target(rows, took), previous=rows, minimum=CHUNK_ROWS_MIN)
 
 
 def rows_of_next_chunk(rows: int, *, took: float, left: float) -> int:
+    """Returns how many rows can be deleted in half of the seconds `left`, at the speed of the last chunk."""
     fitting = int(rows * left / 2 / took) if took > 0 else ROWS_MAX
     return _within_bounds(fitting, previous=rows, minimum=CHUNK_ROWS_MIN)
 

@@ -62,7 +62,10 @@ def _find(task_id: str | None) -> Task | None:
 
 
 def _needs_payload(tx: Tx, task: Task) -> bool:
-    """A parent that gathers its children's results may compare their payloads when it resumes."""
+    """Whether the task, a replay, its parent or a follow-up task may still read the payload.
+
+    A parent that gathers its children's results may compare their payloads when it resumes.
+    """
     if _may_run(task) or _may_run(_find(task.parent_task_id)):
         return True
     return _awaits_on_failure(task) or _was_just_reconciled(tx, task) or awaits_on_settled(task.pk, tx.now_us)
@@ -92,7 +95,10 @@ def _may_run(task: Task | None) -> bool:
 
 
 def _erase_reports(task: Task) -> None:
-    """The SDK masks the payload's values in reports, but not values derived from them. Other workers mask nothing."""
+    """Erases the error messages, progress messages and logs of the task's attempts, and conceals its steps.
+
+    The SDK masks the payload's values in reports, but not values derived from them. Other workers mask nothing.
+    """
     attempts = list(Attempt.objects.filter(task_id=task.pk))
     for attempt in attempts:
         if attempt.error or attempt.progress_message or attempt.late_report:

@@ -100,6 +100,7 @@ class Records:
         # later attempt must submit those again. Edited input may lead to other children.
         if edits != NO_EDITS:
             discarded += [step for step in self.all if step_records.is_branch_child(step.name)]
+        # A once-only step, which has `begun_at`, is never discarded.
         discarded_names = {step.name for step in discarded if step.begun_at is None}
         return [step for step in self.all if step.name not in discarded_names]
 
@@ -127,6 +128,7 @@ class Records:
         return has_parts or any(activity.kind is Kind.GATHER for activity in self._activities)
 
     def number_of_signal(self, name: str) -> int:
+        """Returns the place of a signal among the records: the number of the first one that ended a wait for it."""
         return min(wait.last.number for wait in self._ended_waits(name) if wait.last)
 
     def _ended_waits(self, name: str) -> list[Activity]:
@@ -169,11 +171,12 @@ def _gather_receipts(task_id: str) -> QuerySet[IdempotencyRecord]:
     return IdempotencyRecord.objects.filter(
         namespace_id=Subquery(Task.objects.filter(pk=task_id).values("namespace_id")[:1]),
         operation=Operation.TASK_SUBMIT,
-        idempotency_key__range=(prefix, f"{prefix}~"),
+        idempotency_key__range=(prefix, f"{prefix}~"),  # "~" sorts after the rest of each key with the prefix.
     )
 
 
 def any_has_records(task_ids: Sequence[str]) -> bool:
+    """Whether a replay of any of these tasks could inherit something, even from an interrupted gather."""
     recorded = Step.objects.filter(task_id__in=task_ids).values("task_id")
     receipts = [_gather_receipts(task_id).values("task_id") for task_id in task_ids]
     return recorded.union(*receipts, all=True).exists()
@@ -200,6 +203,7 @@ def _records_for_replay(source_id: str, records: Records, edits: Edits) -> list[
     ]
     canceled = Task.objects.filter(pk=source_id, state=TaskState.CANCELED).only("namespace_id")
     source = canceled.first() if waiting else None
+    # A flow's gather is not reopened. Its unsuccessful children are replayed separately, before the flow.
     if source is None or is_flow(source.namespace_id, source_id):
         return inherited
     for gather in waiting:

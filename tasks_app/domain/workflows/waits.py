@@ -3,8 +3,9 @@
 Such a task is SCHEDULED like any other that is not due: `available_at` is when its wait ends at the latest, and a sweep
 wakes it. What may end the wait earlier is stored in `orbit_wait`.
 
-A task can also be SCHEDULED although it has nothing to wait for: a worker has *postponed* it, or it is *throttled*
-because it keeps restarting without progress. Then `orbit_wait.until` is when it was due, and `available_at` is later.
+A task can also be SCHEDULED although it has nothing to wait for. A worker has *postponed* it if it cannot run it yet,
+for example because of a Celery rate limit. It is *throttled* if it keeps restarting without progress. In both cases,
+`orbit_wait.until` is when it was due, and `available_at` is later.
 
 The row in `orbit_wait` outlasts the wait, so it counts only while its `attempt` is the task's last one.
 """
@@ -109,6 +110,7 @@ def held_back_since(tx: Tx, rows: Iterable[TaskRow]) -> dict[str, int]:
 
 
 def _throttled_due_at(tx: Tx, row: TaskRow, due_at: int) -> int:
+    """Returns `due_at`, or a later time if the task has restarted too often since its last step or signal."""
     started_at = row.started_at or tx.now_us
     if row.attempts <= IDLE_RESTARTS_FREE or due_at >= started_at + THROTTLE_US_MAX:
         return due_at
@@ -119,6 +121,7 @@ def _throttled_due_at(tx: Tx, row: TaskRow, due_at: int) -> int:
 
 
 def _is_signaled(tx: Tx, row: TaskRow, wait: Wait) -> bool:
+    """Whether a signal that the wait asks for has already arrived."""
     if not wait.signals or row.steps == Steps.NONE:
         return False
     names = [SIGNAL_PREFIX + name for name in wait.signals]

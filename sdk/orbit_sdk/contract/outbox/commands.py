@@ -1,7 +1,8 @@
-"""Delivers the commands: those with one reference in order, after the task's entry. Each is idempotent.
+"""Delivers the commands, which are idempotent. Those of one task go in order, and after the task's entry.
 
-The commands of a group share their `next_attempt_at`. A request takes one *page* of due commands. A large group must
-not delay a later cancel or signal, so if the first page is full, a page of later groups goes first.
+A group has no column of its own, and is recognized by the `next_attempt_at` that its commands share. A request takes
+one *page* of due commands. A large group must not delay a later cancel or signal, so if the first page is full, a page
+of later groups goes first.
 
 The *cut group* is the one that continues beyond the page. Canceling one of its tasks could let another start before a
 later page cancels it. So Orbit may *defer* such cancels, which are sent again at the end of their group.
@@ -44,8 +45,8 @@ class _Due(NamedTuple):
     """A task or a schedule that has commands to deliver."""
 
     reference: str
-    group: datetime
-    is_deferred: bool
+    group: datetime  # the `next_attempt_at` of its first due command
+    is_deferred: bool  # Orbit has deferred its cancel once already.
 
 
 class _Page(NamedTuple):
@@ -54,10 +55,12 @@ class _Page(NamedTuple):
 
 
 class _Item(NamedTuple):
+    """A command with the `row` that stands for it in a request."""
+
     command: Command
     due: _Due
     row: Row
-    is_of_tombstone: bool
+    is_of_tombstone: bool  # The command's entry was canceled in the outbox.
 
 
 class _EntryState(NamedTuple):
@@ -77,6 +80,7 @@ class Commands:
         self._statuses: Counter[str] = Counter()
 
     def deliver_due(self) -> Counter[str]:
+        """Deliver up to two pages, and return the number of commands that got each `Status`."""
         self._statuses = Counter()
         for page in self._due_pages():
             if not self._orbit.is_unreachable:
@@ -150,7 +154,7 @@ class Commands:
                     postponed.add(command.reference)
                 continue
             bytes_left -= row.size
-            singles += command.action != "CANCEL"
+            singles += command.action != "CANCEL"  # the commands that each take their own transaction
             if items and (bytes_left < 0 or singles > COMMANDS_PER_ROUND or len(items) == CANCELS_MAX):
                 cut_group = due.group
                 break
@@ -193,6 +197,7 @@ class Commands:
         return Row({**members, **{name: value for name, value in request._asdict().items() if value}})
 
     def _answer_without_task(self, command: Command, entry: _EntryState) -> Answer:
+        """Answer a command whose entry was not sent, so that Orbit has no task to apply it to."""
         if entry.state == "PENDING":  # Sending its tombstone has failed.
             status = Status.UNANSWERED if self._orbit.is_unreachable else Status.LATER
             return Answer(status, code=entry.error_code, message=entry.error_message)
@@ -239,6 +244,8 @@ class Commands:
             elif answer.status in (Status.LATER, Status.UNANSWERED) and command.reference not in postponed:
                 self._postpone(command, answer)
                 postponed.add(command.reference)
+            # A WAITING command was not tried. It is counted only if it was postponed with an earlier one of its
+            # reference.
             if answer.status != Status.WAITING:
                 self._statuses[answer.status] += 1
             elif command.reference in postponed:

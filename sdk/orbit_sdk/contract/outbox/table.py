@@ -1,9 +1,11 @@
 """Runs the relay's SQL on the outbox. Building it with the ORM would take several times longer than running it.
 
-The statistics usually say that nothing is pending, so planners would scan or sort all of a sudden backlog. MySQL and
-SQLite therefore get index hints. On PostgreSQL, subqueries such as `(SELECT 'PENDING')` hide values from the planner.
-While an old snapshot keeps dead rows there, reads skip them by starting at a *bookmark*, the first pending entry's due
-time.
+An outbox is usually empty, and the database's statistics say so. After a sudden backlog, a query planner would
+therefore scan or sort all of it. To prevent that, MySQL and SQLite get index hints. On PostgreSQL, subqueries such as
+`(SELECT 'PENDING')` hide the values from the planner, so that it cannot look up their statistics.
+
+While an old snapshot is open, PostgreSQL keeps the dead rows of sent entries. Reads then skip those by starting at a
+*bookmark*, which is the due time of the first pending entry.
 """
 
 import hashlib
@@ -17,17 +19,18 @@ from . import old_rows, statements
 from .rows import BODY_BYTES_MAX, ROW_BYTES
 from .statements import COMMAND_TABLE, ENTRY_TABLE, Changes, id_list
 
-BEFORE_ALL_KEYS = -1
+BEFORE_ALL_KEYS = -1  # below the `fairness_hash` of every pending entry
 SMALL_REQUEST_BYTES = BODY_BYTES_MAX // 32  # Only requests up to this size are read with their entries.
 _USUAL_COMMIT_SECONDS = 2.0  # A bookmark stays this far behind the present, because newer entries may be uncommitted.
 
-# The index by due time is better if most pending entries are postponed, and that by priority if most have another
-# destination.
+# MySQL may choose between these two. The first, by due time, is better if most pending entries are postponed. The
+# second, by priority, is better if most have another destination.
 _DUE_INDEXES = "orbit_outbox_due, orbit_outbox_urgent"
 _PENDING_AND_DUE = "state = 'PENDING' AND destination = %s AND next_attempt_at <= %s"
 # COALESCE makes PostgreSQL read `orbit_outbox_due`, the only index without the destination.
 _PENDING_BY_AGE = "state = (SELECT 'PENDING') AND COALESCE(destination = %s, FALSE)"
 _COMMANDS = f"FROM {COMMAND_TABLE} WHERE {_PENDING_AND_DUE}"
+# An erasure of sensitive arguments is a command that stays in the state DEFERRED until its task has ended.
 DUE_ERASURES = f"FROM {COMMAND_TABLE} WHERE state = 'DEFERRED' AND destination = %s AND next_attempt_at <= %s"
 # A command waits for its entry to be sent, unless that was canceled or superseded. The SQL avoids NOT EXISTS, for
 # which MariaDB can read all entries first.
@@ -36,7 +39,8 @@ _AWAITED_ENTRY = (
     f" AND e.canceled_at IS NULL AND e.superseded_by IS NULL AND NOT e.{old_rows.IS_CANCELING}"
 )
 IS_DELIVERABLE = f"{_PENDING_AND_DUE} AND ({_AWAITED_ENTRY}) IS NULL"  # takes the destination and the current time
-# This also accepts a command whose entry is due, because a round sends the entries first.
+# Whether a round could deliver a command. Unlike IS_DELIVERABLE, this also accepts a command whose entry is unsent but
+# due, because a round sends the entries first.
 _ENTRY_IS_DECIDED_OR_DUE = f"({_AWAITED_ENTRY} AND (e.state = 'REFUSED' OR e.next_attempt_at > %s)) IS NULL"
 _ANY_DUE = " UNION ALL ".join(
     f"(SELECT 1 {source} ORDER BY next_attempt_at LIMIT 1)"
@@ -57,7 +61,7 @@ class Entry(NamedTuple):
     request_bytes: int
     is_canceled: bool
     position: int | None
-    attempts: int
+    attempts: int  # of sending it
     debounce_group: str | None
     traceparent: str | None
     created_at: datetime
@@ -71,13 +75,14 @@ class Entry(NamedTuple):
 
     @property
     def number(self) -> int:
+        """The entry's order among the calls."""
         return self.position or self.id
 
 
 class Work(NamedTuple):
     entries: list[Entry]
     has_commands: bool  # A command is due, and its entry is due too or need not be awaited.
-    has_keys: bool  # The backlog's entries differ in their queues or fairness keys.
+    has_keys: bool  # The backlog has several queues or fairness keys. Only `find_backlog` sets this.
     has_erasures: bool
 
 
@@ -107,6 +112,7 @@ class OutboxTable:
         return bool(self.execute(_ANY_DUE, *[self.destination, self.timestamp(seconds=seconds)] * 3))
 
     def find_work(self, limit: int) -> Work:
+        """Read the entries that have been due for longest, and whether any commands or erasures are due."""
         source = f"{self._on_mysql_by_index(_DUE_INDEXES)} WHERE {_PENDING_AND_DUE}"
         after_bookmark = self._after_bookmark()
         if after_bookmark:  # Only the index `orbit_outbox_due` can begin a read at the bookmark.
@@ -188,7 +194,8 @@ class OutboxTable:
         )
         now = self.timestamp()
         rows = self.execute(statement, *[value for group in newest for value in (now, group, self.destination)])
-        # `is_made` is false for an atomic task's entry, which is dated in the future until `on_commit` makes the call.
+        # An atomic task writes the entries of its `on_commit` callbacks in advance, with a `created_at` in the future.
+        # Until the callback makes the call, `is_made` is false, and no other call overtakes the entry.
         return [
             entry_id
             for entry_id, position, group, is_made in rows
@@ -246,6 +253,7 @@ class OutboxTable:
         return self.moment(self.now() + timedelta(seconds=seconds))
 
     def moment(self, value: datetime) -> Timestamp:
+        """Convert a time to an SQL parameter."""
         adapted: Timestamp = self.connection.ops.adapt_datetimefield_value(value)
         return adapted
 
@@ -256,11 +264,12 @@ class OutboxTable:
         return max(0, (stored.astimezone(UTC) - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1))
 
     def _keys_after(self) -> str:
-        """Select pending entries. The SQL takes the destination and a hash to exceed."""
+        """Return the FROM and WHERE clauses for pending entries. They take the destination and a hash to exceed."""
         table = self.by_index("orbit_outbox_by_key")
         return f"FROM {table} WHERE {self._in_backlog()} AND fairness_hash > %s{self._seek_hint()}"
 
     def _in_backlog(self) -> str:
+        """Return the condition for pending entries, due or not. It takes the destination."""
         if self.connection.vendor == "postgresql":
             # `state <> 'SENT'` is redundant, but the planner uses the partial indexes only if it sees their condition.
             pending = "state = (SELECT 'PENDING') AND destination = (SELECT %s::text) AND state <> 'SENT'"
@@ -268,11 +277,12 @@ class OutboxTable:
         return "state = 'PENDING' AND destination = %s"
 
     def _after_bookmark(self) -> str:
+        """Return a clause that begins with AND and skips the dead rows, or nothing if there is no bookmark."""
         start = self.bookmarks.place("pending", self._find_bookmark)
         return "" if start is None else f" AND (next_attempt_at, id) >= ((SELECT '{start}'::timestamptz), 0)"
 
     def _find_bookmark(self, previous: str | None) -> str:
-        """Search from the start, and not from `previous`, because a slow transaction may commit an earlier entry."""
+        """Return a new bookmark. It can be before `previous`, because a slow transaction may commit an old entry."""
         first = (
             f"SELECT next_attempt_at FROM {ENTRY_TABLE} WHERE {_PENDING_BY_AGE} ORDER BY next_attempt_at, id LIMIT 1"
         )
@@ -281,11 +291,14 @@ class OutboxTable:
         return str(start)
 
     def _limit_clause(self, limit: int) -> str:
-        """If a subquery hides the limit, PostgreSQL avoids a sort."""
+        """Return the LIMIT clause. On PostgreSQL, a subquery hides the number, which keeps the planner from sorting."""
         return f"LIMIT (SELECT {limit:d})" if self.connection.vendor == "postgresql" else f"LIMIT {limit:d}"
 
     def _seek_hint(self) -> str:
-        """Return a true condition on an unindexed column, or MariaDB may scan an index that covers the query."""
+        """Return a clause that is always true, but reads an unindexed column.
+
+        If the index had every column of the query, MariaDB might scan all of it instead of seeking.
+        """
         return " AND LENGTH(task_id) >= 0" if self.connection.vendor == "mysql" else ""
 
     def by_index(self, name: str, table: str = ENTRY_TABLE) -> str:

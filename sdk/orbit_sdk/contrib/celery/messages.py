@@ -32,6 +32,7 @@ from orbit_sdk.encoding.jsoncodec import InvalidJson, encode_text
 from orbit_sdk.encoding.safe_text import printable
 
 VERSION = celery_calls.VERSION
+# The keys of the two properties that Orbit adds to a message.
 SECRECY = "orbit_secrecy"
 TENANT = "orbit_tenant"
 _REPR_CHARACTERS_MAX = 2000
@@ -85,7 +86,10 @@ class Message:
         return maybe_make_aware(maybe_iso8601(text), zone).astimezone(UTC) if text else None
 
     def as_kombu(self, accept: list[str], *, redelivered: bool = False) -> kombu.Message:
-        """The result's `payload` raises ContentDisallowed unless `accept` allows its serializer."""
+        """Build the message that Celery's worker expects.
+
+        Its `payload` raises ContentDisallowed unless `accept` allows its serializer.
+        """
         return kombu.Message(
             self.body,
             content_type=self.content_type,
@@ -97,6 +101,7 @@ class Message:
         )
 
     def as_payload(self, reference: str) -> dict[str, Any]:
+        """Return the first or the second shape."""
         headers = {
             name: value for name, value in self.headers.items() if value is not None or name not in _OPTIONAL_HEADERS
         }
@@ -111,6 +116,7 @@ class Message:
         return {"celery": {**celery_part, "body": base64.b64encode(self.body).decode()}}
 
     def as_summary(self, reference: str) -> dict[str, Any]:
+        """Return the third shape."""
         celery_part = {"reference": reference, "id": self.id}
         for name in celery_calls.REPRS:
             text = printable(str(self.headers.get(name, "…")))
@@ -157,6 +163,7 @@ def reference_in(payload: object) -> str | None:
 
 
 def has_message(payload: dict[str, Any]) -> bool:
+    """Return whether the payload has the whole message, and not the third shape."""
     return "headers" in payload["celery"]
 
 
@@ -174,6 +181,7 @@ def as_text(value: object) -> str:
 
 
 def watch_published() -> None:
+    """Make Celery's signals record each message's body for `published_body`."""
     signals.before_task_publish.connect(_remember)
     signals.after_task_publish.connect(_forget)
 

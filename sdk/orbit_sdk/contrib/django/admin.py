@@ -143,6 +143,7 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
         return entry
 
     def _annotate(self, request: HttpRequest, entries: Iterable[OutboxEntry], scope: outbox_list.Scope | None) -> None:
+        """Give the sent entries the attributes that the columns read: `status`, `site_path` and the counts of calls."""
         if request.method != "GET":
             return
         sent = [entry for entry in entries if entry.task_id]

@@ -21,7 +21,7 @@ from orbit_sdk.worker.handling.handlers import Handlers
 
 
 def run_project(orbit: OrbitClient, run_pending: Callable[..., int], clock: ScheduleClock, *, limit: int | None) -> int:
-    """Return the number of attempts."""
+    """Relay and run the project's tasks until no work is left or `limit` attempts have run. Return their number."""
     handlers = Handlers()
     project = ProjectTasks(next(iter(orbit_backends()), "default"))
     project.register(handlers)
@@ -50,10 +50,9 @@ def relay_outbox(orbit: OrbitClient) -> None:
 
 
 def arguments_of(task: compat.DjangoTask, payload: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    # An erased payload has no arguments.
-    # The in-memory Orbit stores numbers as text.
+    # The in-memory Orbit stores numbers as text, which encoding and decoding turns back into numbers.
     call = read_payload(decode(encode(payload)))
-    if call is None:
+    if call is None:  # An erased payload has no arguments.
         return (), {}
     if not call.typed:
         return tuple(call.args), call.kwargs
@@ -77,5 +76,5 @@ def _relay_batch(relays: list[Relay]) -> int:
     """Return a positive number if any relay did work or has more to erase."""
     work = 0
     for done in map(Relay.run_once, relays):
-        work += done.seen - done.later + done.has_more_to_erase
+        work += done.seen - done.later + done.has_more_to_erase  # Rows that must be sent `later` are no progress.
     return work

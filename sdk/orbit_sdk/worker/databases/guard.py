@@ -1,7 +1,7 @@
 """Makes Django's connections in a worker or relay recover from a failover (docs/internals/decisions/transactions.md).
 
-The guard closes a useless session, and *drains* its pool: it has the other sessions replaced. It finds one in three
-ways:
+The guard closes a useless session. It also *drains* the session's pool, which here means that the pool replaces all its
+sessions. There are three ways to detect a useless session:
 
  1. A call of the driver raises an error that shows it.
  2. A call does not return, and is cut by a watchdog thread. Own statements have a time limit. A task's statement may be
@@ -32,15 +32,17 @@ RESPONSE_SECONDS = 12  # for a connect, a check, or one of Orbit's own statement
 # The limit doubles after each cut in a row, so that a slow statement can finish, and few pile up behind a lock.
 DOUBLINGS_MAX = 4
 CHECK_SECONDS = 3.0  # how long a session counts as working after its check
-# How long a task waits for a connection. Outlasting the lease or a drain could leave its outcome unknown.
+# How long a task waits for a connection. Outlasting the lease or a shutdown could leave its outcome unknown.
 TASK_WAIT_SECONDS = 25.0
 RECONNECT_SECONDS = 0.5
 MAIN_ALIAS = "default"  # Any other database may be a replica, or one that tasks can do without.
 
 _is_own: ContextVar[bool] = ContextVar("orbit_own_statements", default=False)
+# Tells whether the running task was cancelled. Outside `waiting_for_database` it is None, and no connect waits.
 _is_cancelled: ContextVar[Callable[[], bool] | None] = ContextVar("orbit_task_is_cancelled", default=None)
-_checked_at: WeakKeyDictionary[Any, float] = WeakKeyDictionary()  # by session
-_failed_at: dict[str, float] = {}  # by alias, like the next two
+_checked_at: WeakKeyDictionary[Any, float] = WeakKeyDictionary()  # when each session last passed a check, or connected
+# By alias: when a connection last failed, when a write was last refused, and the result of `empty_pool`.
+_failed_at: dict[str, float] = {}
 _write_refused_at: dict[str, float] = {}
 _empty_pools: dict[str, Any] = {}
 
@@ -72,7 +74,7 @@ def guard_new_connections(connections: Any) -> None:
 
 
 def guard_of(connection: Any) -> Guard | None:
-    """The first call installs the guard. SQLite and the server's own backends need none."""
+    """Return a connection's guard, which the first call installs. SQLite and the server's own backends get None."""
     if connection.vendor not in drivers.VENDORS:
         return None
     if hasattr(connection, "is_lost"):  # Only the backends of Orbit's server have this.
@@ -99,14 +101,15 @@ def own_statements() -> Iterator[None]:
 
 
 def project_statements() -> AbstractContextManager[object]:
+    """Inside `own_statements`, treat a block's statements as the project's again, without a time limit."""
     return _is_own.set(False)
 
 
 @contextmanager
 def sparing_first_check() -> Iterator[None]:
-    """Do not count the block's statements as the task's first query.
+    """Save the check of a task's first query for the first query after this block.
 
-    That query then still gets its check, because the session can die after the block.
+    Otherwise the block's statements would use up that check, and the session can still die after them.
     """
     already_served = [guard for guard in _guards() if guard.has_served_task]
     try:
@@ -132,6 +135,7 @@ def last_failure(alias: str) -> float:
 
 
 def has_refused_writes(alias: str) -> bool:
+    """Whether the database has ever refused a write in this process, which shows that the project writes to it."""
     return alias in _write_refused_at
 
 
@@ -164,7 +168,8 @@ class Guard:
         self._requests: list[Request] = []  # the running calls of the driver, which can be nested
         self._useless_session: Any = None  # It is closed at the next opportunity outside an atomic block.
         self._is_check_due = False  # True after a task: the next statement, even an own one, gets a check.
-        # False until the current task's first query, which gets a check even if an own statement has had one.
+        # Whether the current task has made its first query. That query gets a check even if an own statement has just
+        # had one, which is why `_is_check_due` is not enough.
         self.has_served_task = connection.connection is not None
         self._was_cut = False  # since the last `end_work`
         self._doublings = 0
@@ -192,6 +197,7 @@ class Guard:
         return bool(connection.in_atomic_block or (connection.connection is not None and not connection.autocommit))
 
     def between_tasks(self) -> None:
+        """Close a useless session, and make both the next statement and the next task's first query get a check."""
         self.end_work()
         self._is_check_due = True
         self.has_served_task = False
@@ -239,6 +245,7 @@ class Guard:
         return call
 
     def _call_limited(self, method: Callable[[], object]) -> object:
+        """Call a method of the connection, and cut it after RESPONSE_SECONDS."""
         with self._limited(self._connection.connection):
             return method()
 
@@ -283,6 +290,7 @@ class Guard:
         return session
 
     def _connect_with_waiting(self, connect: Callable[[dict[str, Any]], Any], conn_params: dict[str, Any]) -> Any:
+        """Connect. A task that may wait retries while the database is unreachable or read-only."""
         waits_until = time.monotonic() + TASK_WAIT_SECONDS
         while True:
             try:
@@ -321,7 +329,7 @@ class Guard:
         return is_cancelled is not None and not is_cancelled() and time.monotonic() < until
 
     def _is_still_read_only(self, session: Any) -> bool:
-        """Check a new session, but only if the database has recently refused a write."""
+        """Whether a new session is read-only. It is asked only if the database has recently refused a write."""
         if time.monotonic() - _write_refused_at.get(self._connection.alias, -math.inf) >= TASK_WAIT_SECONDS:
             return False
         with self._limited(session):
@@ -330,6 +338,7 @@ class Guard:
         return is_read_only
 
     def _working_session(self, connect: Callable[[], Any]) -> Any:
+        """Connect once. A session from a pool may be old, so it is checked, and replaced if it is useless."""
         pool = self._pool
         if pool is None:
             session = connect()
@@ -381,6 +390,7 @@ class Guard:
         check_health()
 
     def _works(self, session: Any, *, accepts_read_only: bool = False) -> bool:
+        """Check the session, unless it has just passed a check and its socket shows no sign of having been closed."""
         is_recent = time.monotonic() - _checked_at.get(session, -math.inf) < CHECK_SECONDS
         if is_recent and not drivers.may_be_closed(drivers.descriptor_of(session)):
             return True

@@ -10,7 +10,8 @@ from contextlib import closing
 
 from orbit_sdk.worker.databases import drivers, guard, pools
 
-_POOL_SECONDS = 1.0
+_POOL_SECONDS = 1.0  # to wait for a session from a pool that was empty
+# By alias: when a new connection last showed the database to be usable, or unusable.
 _worked_at: dict[str, float] = {}
 _unusable_at: dict[str, float] = {}
 
@@ -21,7 +22,7 @@ def is_suspected(alias: str) -> bool:
 
 
 def is_unusable(alias: str) -> bool:
-    # An outage is assumed to last CHECK_SECONDS, so that not every task connects.
+    """Whether the database has an outage. One that was found is assumed to last CHECK_SECONDS, to save connects."""
     if not is_suspected(alias):
         return False
     now = time.monotonic()

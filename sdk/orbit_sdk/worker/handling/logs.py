@@ -34,6 +34,7 @@ def _exception_of(exc_info: object) -> BaseException | None:
     return sys.exc_info()[1] if exc_info else None
 
 
+# This is `ctx.log`. It passes every record to `logging`, and writes those from INFO upward to the task's log too.
 class ContextLog(logging.LoggerAdapter[logging.Logger]):
     def __init__(
         self,
@@ -87,7 +88,7 @@ class LogBuffer:
     def __init__(self) -> None:
         self._lines: deque[str] = deque()
         self._size = 0
-        self.dropped = 0
+        self.dropped = 0  # the number of lines that were discarded to make room
 
     def add(self, text: str) -> None:
         text = text[-LOG_BYTES_MAX // 4 :]  # a character takes at most four bytes

@@ -10,7 +10,10 @@ from orbit_sdk.worker.reporting.masking.scopes import masked
 
 @contextmanager
 def errors_printed(action: str, *, also: type[BaseException] = Exception) -> Iterator[None]:
-    """Print an error of the block to standard error, because logging itself may be what failed."""
+    """Suppress an error of the block, and print it to standard error, because logging itself may be what failed.
+
+    `also` is a further class to catch, such as KeyboardInterrupt.
+    """
     try:
         yield
     except Exception, SystemExit, also:

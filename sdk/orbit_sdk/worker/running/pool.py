@@ -1,4 +1,4 @@
-"""Keeps the children. Starting, supervising and ending each one happens in a thread.
+"""Keeps a pool of child processes, and runs attempts in them. Anything that waits for a child does so in a thread.
 
 A child whose index is below the pool's `size` is replaced when it ends. Any other was started on demand.
 """
@@ -29,6 +29,8 @@ CHECK_SECONDS = 1.0
 
 
 class Loss(enum.Enum):
+    """Why an attempt has no child to report its outcome."""
+
     NOT_STARTED = enum.auto()
     DIED = enum.auto()
     INTERRUPTED = enum.auto()  # The worker killed it at the end of a drain.
@@ -47,26 +49,29 @@ def report_of_loss(context: Context, loss: Loss, message: str) -> Report | None:
 class PoolOptions:
     start: StartProcess
     size: int = 0  # the children that are kept ready
-    routine: Routine = Routine()
+    routine: Routine = Routine()  # what the children do besides their jobs, and when they are replaced
+    # Decides the report after a `Loss`, as `report_of_loss` does. Celery's worker has its own rules.
     on_loss: Callable[[Attempt, Context, Loss, str], Report | None] = lambda attempt, *loss: report_of_loss(*loss)
 
 
 class Pool:
     def __init__(self, options: PoolOptions, credentials: Credentials, on_started: Callable[[], None]) -> None:
-        self._on_started = on_started  # wakes the worker, even after a failed start
+        # Wakes the worker when a child's start has ended, even in failure, because `unready` has then changed.
+        self._on_started = on_started
         self.credentials = credentials  # replaced after a rotation; children get them with their next message
         self._options = options
         self._lock = threading.RLock()
         self._children: dict[int, Child | None] = {}  # by index; None while it is being started
         self._idle: list[Future[Child]] = []  # including those that are still starting
         self._busy: set[Child] = set()
-        self._replacing: list[threading.Thread] = []
+        self._replacing: list[threading.Thread] = []  # the threads that run `_renew`
         self._is_closed = False
         self._check_at = 0.0
 
     def execute(
         self, handler: Handler, context: Context, attempt: Attempt, *, with_traceback: bool, on_outcome: OnOutcome
     ) -> Report | None:
+        """Run an attempt in a child, and block until it ends. `on_outcome` gets the outcome once it is announced."""
         try:
             child = self._take()
         except NotStarted as error:
@@ -112,6 +117,7 @@ class Pool:
             self._give_back(child)
 
     def fill(self) -> list[Future[Child]]:
+        """Begin to start the children that are missing from the pool's `size`."""
         with self._lock:
             missing = [index for index in range(self._options.size) if index not in self._children]
             return [self._replace(index, old=None) for index in missing]
@@ -138,6 +144,7 @@ class Pool:
             return [child.pid for child in self._children.values() if child is not None]
 
     def interrupt(self) -> None:
+        """Close the pool, and kill the children that are running tasks."""
         with self._lock:
             self._is_closed = True
             for child in self._busy:
@@ -161,6 +168,7 @@ class Pool:
                 remaining.kill()
 
     def _take(self) -> Child:
+        """Return a child for one job, and wait for its start if none is idle. Raises NotStarted."""
         while True:
             with self._lock:
                 # The child that ran last has its pages in the cache, and perhaps a connection.
@@ -168,6 +176,7 @@ class Pool:
                 if future is None:
                     future = self._starting_child()
                 self._idle.remove(future)
+            # A child that starts for this job is used without a check. If it has died, the job finds that out.
             is_new = not future.done()
             child = future.result()
             with self._lock:
@@ -181,6 +190,7 @@ class Pool:
             raise NotStarted("the worker is shutting down")
 
     def _starting_child(self) -> Future[Child]:
+        """Return an idle child that is still starting, or else start another."""
         self._require_open()
         if self._idle:
             return self._idle[0]
@@ -190,7 +200,7 @@ class Pool:
     def _give_back(self, child: Child) -> None:
         with self._lock:
             self._busy.discard(child)
-            if child.is_spent or self._is_closed:
+            if child.is_spent or self._is_closed:  # A spent child was killed, or has reached a limit of its `Routine`.
                 self._replace(child.index, child)
             else:
                 future: Future[Child] = Future()
@@ -198,7 +208,10 @@ class Pool:
                 self._idle.append(future)
 
     def _replace(self, index: int, old: Child | None) -> Future[Child]:
-        """In another thread, end `old` and start its replacement, if it needs one. The caller holds the lock."""
+        """Start a thread that ends the child `old`, if any, and starts a new one. The caller holds the lock.
+
+        A child that was started on demand gets no successor, and the returned future then never resolves.
+        """
         future: Future[Child] = Future()
         future.add_done_callback(lambda _: self._on_started())
         needs_successor = old is None or index < self._options.size
@@ -219,7 +232,7 @@ class Pool:
         return future
 
     def _renew(self, index: int, old: Child | None, future: Future[Child] | None) -> None:
-        """Run in `_replace`'s thread. `future` gets the new child, if one is needed."""
+        """Do the blocking work of `_replace`, in its thread. `future` gets the new child, if one is needed."""
         if old is not None:
             old.ask_to_exit()
             old.end(timeout=processes.EXIT_SECONDS, spares_descendants=not self._is_closed)

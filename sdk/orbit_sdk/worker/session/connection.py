@@ -10,7 +10,7 @@ _DOUBLINGS_MAX = 32  # Without a cap, the backoff would overflow a float after 1
 
 
 class ConnectionState(enum.Enum):
-    """CLOSED ── hello sent ► CONNECTING ── welcome ► OPEN ── the server's drain ► NODE_DRAINING
+    """CLOSED ── hello sent ► CONNECTING ── welcome ► OPEN ── `drain` received ► NODE_DRAINING
 
     In NODE_DRAINING, the server is shutting down. Running attempts continue, and waiting offers are released.
     """
@@ -27,16 +27,18 @@ class Connection:
     hello_sent_at: float = 0.0
     last_received_at: float = 0.0
     next_heartbeat_at: float = 0.0
+    # How many tasks the worker last said that it can hold, including its reserve. It says so in `hello` and `resize`.
     # None after a failed `resize`, so that the worker sends another.
     announced_capacity: int | None = None
     announced_reserve: int = 0
 
     accepts_logs: bool = False
-    is_server_too_old: bool = False
+    is_server_too_old: bool = False  # Its refusal of `hello` suggests that it is an older release than this SDK needs.
 
-    # It was opened after the worker had drained, only for late results. Another `drain` would make the server close it.
+    # True if the worker had already drained when it opened this connection, only to send late results. It must not send
+    # the message `drain` again, or the server would close the connection.
     follows_drain: bool = False
-    consecutive_errors: int = 0
+    consecutive_errors: int = 0  # requests in a row that the server has answered with `error`
     retry_at: float = 0.0  # Until then, only renewals and heartbeats are sent.
 
     @classmethod

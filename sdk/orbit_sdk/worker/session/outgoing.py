@@ -1,7 +1,7 @@
-"""Queues what a worker has to send, and packs as much into frames as `Requests` has room for.
+"""Queues what a worker has to send, and packs it into frames. `Requests` limits how much may be unanswered.
 
-Progress travels in the renewal of a lease, so new progress causes an early renewal. The server rejects progress after
-a `finish`, so `finish_after_progress` queues the `finish` only once the last progress has been answered.
+A task's progress has no message of its own. It is sent with a renewal of the lease, so new progress causes an early
+renewal. The server rejects progress after a `finish`, so the `finish` waits until the last progress has been answered.
 """
 
 from collections import deque
@@ -37,8 +37,8 @@ class Outgoing:
         self.steps: deque[StepReport] = deque()
         self.finishes: deque[Attempt] = deque()
         self.releases: deque[Attempt] = deque()
-        self.progress: deque[Attempt] = deque()
-        self.logs: dict[str, Attempt] = {}
+        self.progress: deque[Attempt] = deque()  # the attempts whose progress is due to be sent
+        self.logs: dict[str, Attempt] = {}  # the attempts with unsent log lines, by ID
         self.is_drain_due = False
         self._next_log_round_at = 0.0
         self._ids_left_in_log_round: deque[str] = deque()
@@ -97,7 +97,7 @@ class Outgoing:
         return [self._requests.frame(Drain)]
 
     def log_frames(self, now: float, *, server_accepts_logs: bool) -> list[str]:
-        """A running attempt's lines are sent once a round, and a finished attempt's at once."""
+        """Return frames with the running attempts' lines once a round, and with the finished attempts' at once."""
         self._begin_log_round_if_due(now)
         frames = []
         due_attempts = self._take_attempts_with_due_logs()
@@ -111,9 +111,7 @@ class Outgoing:
         return frames
 
     def _begin_log_round_if_due(self, now: float) -> None:
-        """Begin a round, in which each attempt sends its lines once, so that on a slow connection none crowds out
-        another.
-        """
+        """In a *round*, each attempt sends its lines once, so that none crowds out another on a slow connection."""
         if now >= self._next_log_round_at and not self._ids_left_in_log_round:
             self._next_log_round_at = now + _LOG_ROUND_SECONDS
             self._ids_left_in_log_round.extend(self.logs)
@@ -136,9 +134,9 @@ def take_batch[T](queue: deque[T]) -> list[T]:
 class LateWork:
     """The attempts that have lost their leases, but still run or have results to send."""
 
-    are_results_accepted: bool = False
-    # The handlers that still run without a lease. The server refuses their renewals, but learns from them that a retry,
-    # or the next task with the key, must wait.
+    are_results_accepted: bool = False  # whether the server takes late results from this worker
+    # The handlers that still run without a lease. The server refuses their renewals, but learns from them that they are
+    # still running. It can then delay a retry, or the next task with the same key.
     running: set[Attempt] = field(default_factory=set)
     finishes: set[Attempt] = field(default_factory=set)  # Not acknowledged yet.
     # The unacknowledged results of steps with `once=True`.
@@ -162,9 +160,10 @@ class Renewals:
     _next_progress_at: float = 0.0
 
     def lease_frames(self, now: float) -> list[str]:
+        """Scan the attempts, and return the renewals that are due. A lease is renewed after a third of its length."""
         if now < self.next_scan_at:
             return []
-        # A scan visits every attempt, so there are only five per renewal interval.
+        # A scan visits every attempt, so there are only five in each such third.
         self.next_scan_at = now + self._leases.lease_seconds / 15
         renewable = (*self._slots.leased, *self._late.running)
         due = deque(attempt for attempt in renewable if attempt.renew_at <= now)
@@ -198,6 +197,7 @@ class Renewals:
 
 
 def finish_after_progress(attempt: Attempt, outgoing: Outgoing) -> None:
+    """Queue a `finish` that was waiting for the attempt's last progress, unless some is still unsent."""
     if attempt.finish_awaits_progress and attempt.progress is None:
         attempt.finish_awaits_progress = False
         outgoing.finishes.append(attempt)

@@ -31,14 +31,15 @@ class ReportStep(Protocol):
 class Journal:
     def __init__(self, recorded: Sequence[Mapping[str, Any]], report: ReportStep, numbers: Numbers) -> None:
         self.done: dict[str, Any] = {step["name"]: step.get("result") for step in recorded if step["state"] == "DONE"}
+        # The kind of wait, for each record that stores the deadline of one.
         self.wait_kinds: dict[str, str] = {step["name"]: step["wait"] for step in recorded if step.get("wait")}
         # Earlier attempts have left records and this one has added none, so it may still be repeating their path.
         self.is_resuming = bool(self.done)
         self._report = report
-        self._numbers = numbers
+        self._numbers = numbers  # how JSON numbers are decoded
 
     def record(self, name: str, result: Any, wait: step_codec.WaitKind | None = None) -> Work:
-        """Return the result as later attempts will see it."""
+        """Write a record and wait for its commit. Return the result as later attempts will see it."""
         text = _encoded(name, result)
         yield self._report(name, "DONE", text, wait)
         self.is_resuming = False
@@ -61,7 +62,7 @@ class Journal:
         return (yield from self.record(name, result))
 
     def send(self, name: str, value: object) -> Future[None]:
-        """Write a record that only later attempts read."""
+        """Write a record without waiting for it, and without adding it to `done`. Only later attempts read it."""
         return self._report(name, "DONE", _encoded(name, value))
 
     def result_of(self, name: str) -> Any:
@@ -89,14 +90,18 @@ def kind_changed(name: str) -> Fail:
 
 
 def _encoded(name: str, result: object) -> str:
-    text = encode_text(marked(result), level=_RESULT_LEVEL)  # `marked` lets Decimals keep their type.
+    # `marked` writes Decimals so that they keep their type. It has nothing to do with marker records.
+    text = encode_text(marked(result), level=_RESULT_LEVEL)
     if len(text.encode()) > STEP_RESULTS_BYTES_MAX:  # would not even fit into a message
         raise Fail(_LIMIT, f"the result of step {name!r} has more than {STEP_RESULTS_BYTES_MAX} bytes")
     return text
 
 
 def has_room(done: Mapping[str, Any], *, size: int, steps: int = 1) -> bool:
-    """Whether further steps fit. Signals do not count, nor do gathered results, which Orbit drops to make room."""
+    """Whether `steps` more records with `size` bytes in total fit within the limits.
+
+    Signals do not count. Nor do the records with the results of a gather's children, which Orbit drops to make room.
+    """
     done = dict(done)  # Another thread may record a step.
     gathers = [name for name, value in done.items() if step_codec.is_wait_record(value) and "children" in value]
     droppable = set(map(step_codec.outcomes_name, gathers))

@@ -13,7 +13,7 @@ from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.outcomes import Report
 lazy from orbit_sdk.contract.worker_frames import ErrorReport, raw
 
-# For `reconcile_after`.
+# The default and the limit of `reconcile_after`, the time that an attempt's external calls may take to arrive.
 AFTER_MS_DEFAULT = 300_000
 AFTER_MS_MAX = 86_400_000
 
@@ -55,7 +55,7 @@ class Finding(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """`result` is JSON text."""
+    """The reply to an inquiry. `result` is JSON text."""
 
     finding: Finding
     result: str | None = None
@@ -75,7 +75,7 @@ def checked_after_ms(after: object) -> int:
 
 
 def accepts(function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]) -> bool:
-    # A mistake in the signature would otherwise show only after a crash.
+    """Whether a reconcile function takes these arguments. A mistake would otherwise show only after a crash."""
     try:
         signature_of(function).bind(*args, **kwargs)
     except TypeError:

@@ -23,10 +23,12 @@ _DELAY_US_MIN, _DELAY_US_MAX = US_PER_SECOND, 30 * US_PER_SECOND
 
 
 class CrashIsolation:
+    """Decides, for one claim, which tasks its worker may take."""
+
     def __init__(self, ledger: Ledger, claimant: Claimant) -> None:
         self._ledger = ledger
         self._claimant = claimant
-        self._refused: set[str] = set()
+        self._refused: set[str] = set()  # the tasks in which `refuse_leading` has found a conflict
         self.postponed_any = False
 
     def admit(self, task: TaskRow) -> bool:
@@ -37,6 +39,7 @@ class CrashIsolation:
         return False
 
     def postpone(self, task: TaskRow) -> None:
+        """Hides a refused task from all claims for a random time."""
         now_us = self._ledger.tx.now_us
         # The delay grows with the task's wait, so that claims meet the task less often in a long conflict.
         delay_us = min(max((now_us - task.available_at) // 4, _DELAY_US_MIN), _DELAY_US_MAX)
@@ -44,9 +47,10 @@ class CrashIsolation:
         self.postponed_any = True
 
     def refuse_leading(self, candidates: Sequence[Candidate]) -> list[Candidate]:
-        """Returns the leading candidates that the session may not take, so that the claim can postpone them together.
+        """Returns the candidates before the first one that the session may take.
 
-        `admit` will refuse them all. The read takes no locks, because other claims would skip the locked tasks.
+        The claim then locks them together and passes them to `admit`, which postpones them. This read takes no locks,
+        because other claims would skip the acceptable candidates while those were locked.
         """
         if not candidates:
             return []
@@ -64,6 +68,7 @@ class CrashIsolation:
             self._session_tasks_with_losses.append(task)
 
     def _conflicts(self, task: TaskRow) -> bool:
+        """Whether the task would join other suspects on this worker, and another crash would fail one of them."""
         if not task.losses:
             return False
         others = self._session_tasks_with_losses
@@ -71,7 +76,7 @@ class CrashIsolation:
 
     @cached_property
     def _session_tasks_with_losses(self) -> list[TaskRow]:
-        """Reads them without a lock, because a connection runs one claim at a time."""
+        """The suspects that the worker holds. They need no lock, because a connection runs one claim at a time."""
         tasks = held_by_session(self._ledger.tx, self._claimant.session_id, self._claimant.queue_ids)
         return [task for task in tasks if task.losses]
 

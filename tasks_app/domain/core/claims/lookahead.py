@@ -26,6 +26,7 @@ def spares_for(request: ClaimRequest) -> int:
 
 
 def remember(request: ClaimRequest, passed: int) -> None:
+    """Sets the spares of later claims from the number of tasks that this one had to pass. They shrink slowly."""
     needed = min(SPARES_MAX, _SPARES_MIN + 2 * passed) if passed else 0
     decayed = spares_for(request) * 7 // 8
     spares = max(needed, decayed)
@@ -41,6 +42,11 @@ def widened(passed: int) -> int:
 
 
 def lines(chosen: Sequence[Candidate], candidates: Sequence[Candidate], capacity: Capacity, spares: int) -> list[Line]:
+    """Returns the chosen tasks with their spares.
+
+    If the slots for urgent tasks are limited, those tasks get their own line, so that no urgent spare replaces a normal
+    task.
+    """
     if capacity.urgent_left >= capacity.remaining:
         return [_line(chosen, candidates, spares)]
     separate_lines = []
@@ -65,6 +71,7 @@ def _line(chosen: Sequence[Candidate], candidates: Sequence[Candidate], spares: 
             continue
         group = (candidate.tier, candidate.queue_id)
         has_no_share = not shares[group]
+        # Spares are taken in rounds. In each, a queue gives as many as it had among the chosen tasks of that tier.
         repetition = seen[group] // (shares[group] or 1)
         ranked.append((candidate.tier, has_no_share, repetition, candidate))
         seen[group] += 1

@@ -8,6 +8,9 @@ the documented lock order:
 A *count part* is a row in which one server counts a queue's tasks. The rows of fairness keys (`keys`) are protected by
 the lock on their queue's row.
 
+The ledger also sets each task's `Lane`. A READY task is in OPEN unless it has yielded or has a resource key. A
+SCHEDULED task is in BACK_OFF if it waits for a retry or has snoozed. All other tasks are in the default lane, OPEN.
+
 A transaction can `flush` more than once, for example so that its claim sees the tasks that it has just requeued.
 """
 
@@ -52,6 +55,8 @@ class StaleGuard(Exception):
 
 
 class _Permit(NamedTuple):
+    """The concurrency limits that a leased task counts against."""
+
     application_id: str
     namespace_id: str
     queue_id: str
@@ -69,29 +74,31 @@ class Ledger:
     def __init__(self, tx: Tx, *, checks_limits: bool = True) -> None:
         self.tx = tx
         self.retry_priorities: dict[str, str | None] = {}  # by queue; a cache for finishing attempts
-        self._checks_limits = checks_limits
+        self._checks_limits = checks_limits  # False for submissions that ignore the quotas
         self.counters = Counters()
         self._freed: Counter[_Permit] = Counter()  # how many were freed, less those that were taken
         self.keys = LedgerKeys()
-        self.holds = Holds()
+        self.holds = Holds()  # the pauses that snoozing tasks ask for, which have nothing to do with the lane HELD
         self._reset()
 
     def _reset(self) -> None:
-        """Empties what every flush writes. Only the last flush writes `counters`, `keys`, `holds` and `_freed`."""
+        """Empties the collections that each flush writes. Those in `__init__` wait for the last flush."""
         self._updates: dict[str, TaskUpdate] = {}
-        self._attempts: dict[tuple[str, ...], dict[str, dict[str, Any]]] = defaultdict(dict)  # names -> id -> values
+        # The changes of attempts, by column names and then by ID. Those with the same columns share one statement.
+        self._attempts: dict[tuple[str, ...], dict[str, dict[str, Any]]] = defaultdict(dict)
         self._statements: list[Query] = []
         self._audit_entries: list[Sequence[Any]] = []
         self._events: list[EventRow] = []
-        self._begun: dict[str | None, Sequence[Any]] = {}  # new attempts
+        self._begun: dict[str | None, Sequence[Any]] = {}  # the rows of new attempts, by ID
         self._resources = resource_keys.Changes()
         self.sequences = sequences.Changes()
         self._hints: list[Hint] = []
         self._ended: list[Ended] = []  # for metrics and the log
-        self._failed: list[str] = []  # for `on_failure`
+        self._failed: list[str] = []  # the IDs of the tasks whose end may cause an `on_failure` task
         self._no_longer_unknown: list[str] = []
-        self._endings: list[tuple[EventRow, int]] = []  # the events of ended and UNKNOWN tasks, with `handler_ref`
-        self._tag_rows: dict[str, dict[str, Any]] = {}
+        # The events of ended and UNKNOWN tasks, each with its `handler_ref`. `watches` decides which become endings.
+        self._endings: list[tuple[EventRow, int]] = []
+        self._tag_rows: dict[str, dict[str, Any]] = {}  # the new columns for the tag index, by task
         self._counted: list[_CountedEvent] = []
 
     def move(
@@ -145,6 +152,7 @@ class Ledger:
         data: dict[str, Any] | None = None,
         changes: dict[str, Any] | None = None,
     ) -> None:
+        """Changes other columns of a locked task, or records an event, and keeps the task's state."""
         self._write(task, dict(changes or {}), event, data)
 
     def add(self, task: TaskRow) -> None:
@@ -204,7 +212,7 @@ class Ledger:
         self._hints.append(hint)
 
     def notify_holder(self, task: TaskRow, kind: HintKind, reason: str) -> None:
-        """Adds a hint for the session that has the task, if any. Call it before the move that ends the lease."""
+        """Adds a hint for the session that has the lease, if any. Call it before the move that ends the lease."""
         if task.session_id is not None:
             self._hint_about(task, kind, session_id=task.session_id, attempt_id=task.attempt_id, detail=reason)
 
@@ -232,7 +240,7 @@ class Ledger:
             self.also(*insert_statement("orbit_audit_entry", AUDIT_COLUMNS, self._audit_entries))
         update = [update_tasks(self.tx, self._updates)] if self._updates else []
         self._run([*update, *self._statements, *self._history_writes()], is_last=is_last)
-        self.keys.note_tasks_written()
+        self.keys.note_tasks_written()  # From now on, a count of the task rows includes these changes.
         if is_last:
             # Send no hint for a permit that this transaction took again: the woken claim would find nothing.
             self._hints += [_permit_freed(permit) for permit, count in self._freed.items() if count > 0]
@@ -244,6 +252,7 @@ class Ledger:
         self._reset()
 
     def _advance_sequences(self) -> None:
+        """Lets the next task of each changed sequence become its head, which makes it READY if it is due."""
         new_heads, writes = self.sequences.advance(self.tx)
         self._statements += writes
         for task, available_at, is_ready in new_heads:
@@ -253,6 +262,7 @@ class Ledger:
                 self.note(task, changes={"available_at": available_at})
 
     def _history_writes(self) -> list[Query]:
+        """Returns the statements that write attempts, events, endings and tags."""
         writes: list[Query] = []
         if self._begun:
             columns = (*ATTEMPT_COLUMNS, *Declaration._fields)
@@ -274,6 +284,7 @@ class Ledger:
         """Sends the writes. Resource keys need further round trips: they are locked and read after the tasks move."""
         if self._resources:
             self._check_guards(self.tx.script(writes))
+            # Freed permits make waiting tasks claimable, and the fairness keys of those tasks must learn that.
             self.keys.note_opened(self._resources.update_permits(self.tx))
             writes = []
         if is_last:
@@ -282,16 +293,19 @@ class Ledger:
             self._check_guards(self.tx.script(writes))
 
     def _run_with_counters(self, writes: list[Query]) -> None:
+        """Sends the last flush's `writes`, and updates the holds, the fairness keys and the counters."""
         if self.holds:
             self.holds.write(self.tx, lock=self.changed_queues)
             self.holds = Holds()
         counters = self.counters.take_writes(checks_limits=self._checks_limits)
         if self.keys:
+            # The fairness keys choose the cheapest safe order for all statements, so they send the others too.
             row_counts = self.keys.write(self.tx, writes, counters)
         else:
             row_counts = self.tx.script([*writes, *counters.statements])
         if writes:
             self._check_guards(row_counts)
+        # In both cases, the row counts begin with those of `writes`, and end with those of the counters.
         counters.check(row_counts[len(row_counts) - len(counters.statements) :])
 
     def _check_guards(self, row_counts: list[int]) -> None:
@@ -302,6 +316,7 @@ class Ledger:
     def _write(
         self, task: TaskRow, columns: dict[str, Any], event: EventType | None, data: dict[str, Any] | None
     ) -> None:
+        """Collects a task's update and its event, and copies the new values, apart from the state, to `task`."""
         if event is not None:
             self._count_event(task, columns, event)
             self._add_event(task, columns, event, data)
@@ -317,8 +332,9 @@ class Ledger:
     def _count_event(self, task: TaskRow, columns: Mapping[str, Any], event: EventType) -> None:
         if event is EventType.STARTED:
             return  # `starting.move_to_running` counts a start, with the time waited.
+        # A release takes the attempt back if a claim has started the task, but no worker has run it.
         is_undone_start = event is EventType.RETRY_SCHEDULED and columns.get("attempts") == task.attempts - 1
-        if is_undone_start:  # No worker ran the attempt, so this is not a real retry.
+        if is_undone_start:  # This is not a real retry.
             return
         now_us = self.tx.now_us
         ran_us = None
@@ -362,6 +378,7 @@ class Ledger:
             self.sequences.tasks[task.task_id] = task
 
     def _count(self, task: TaskRow, before: TaskState, to: TaskState) -> None:
+        """Records how a move changes the numbers of unfinished and running tasks, and which permits it frees."""
         unfinished = -1 if to in FINAL_STATES else 0
         running = (to in LEASED) - (before in LEASED)
         if unfinished or running:
@@ -385,6 +402,7 @@ class Ledger:
         return any(hint.kind is HintKind.WORK_ADDED for hint in self._hints)
 
     def _open_inquiry_before_ending(self, task: TaskRow, to: TaskState, *, is_lost: bool) -> bool:
+        """Opens an inquiry if `to` is an unsuccessful end of work that may have committed. Returns whether it did."""
         if to not in states.REPLAYABLE:
             return False
         kind = inquiry_rows.kind_before_ending(task, is_being_lost=is_lost)
@@ -409,6 +427,7 @@ class Ledger:
             self.also("UPDATE orbit_erasure SET due_at = %s WHERE task_id = %s", [self.tx.now_us, task.task_id])
 
     def _note_waiting_for_resource_key(self, task: TaskRow) -> None:
+        """Makes the flush review the lanes of the key's waiting tasks. With `held=0`, no permit changes hands."""
         if task.resource_ref is not None:
             self._resources.note(task.resource_ref, held=0, group=(task.queue_id, task.handler_ref))
 
@@ -417,7 +436,9 @@ def _columns_of_move(task: TaskRow, to: TaskState, changes: Mapping[str, Any] | 
     before = task.state
     columns: dict[str, Any] = {"state": to.value, **(changes or {})}
     if before is TaskState.UNKNOWN and to is not TaskState.CANCELED:
-        columns["superseded_by"] = None  # A debounced call was to replace it, but the task was not canceled.
+        # A newer debounced call marks an UNKNOWN task, so that a decision to retry cancels it instead. If the task
+        # leaves UNKNOWN in any other way, it has not been replaced, and the mark must go.
+        columns["superseded_by"] = None
     if before in LEASED and to not in LEASED:
         columns |= _NO_LEASE
     if to is TaskState.READY:

@@ -58,6 +58,7 @@ def start(ctx: Context, delivery: Delivery) -> None:
     if int(ctx.fencing_token) < delivery.fencing_token:
         raise _superseded()
     if stages.allows(Transition.START, delivery):
+        # If an earlier run has had the message, Celery must see it as redelivered.
         delivery.is_repeated = stage_of(delivery) in (*stages.STARTED, Stage.REQUEUED)
         _make_transition(Transition.START, delivery, _running(ctx))
 
@@ -90,7 +91,10 @@ def end(delivery: Delivery, conclusion: Conclusion) -> bool:
 
 
 def reopen(delivery: Delivery, task_id: str) -> bool:
-    """Queue the delivery for the replay `task_id`, with its original message. The synchronizer checks it first."""
+    """Queue the delivery for the replay `task_id`, with its original message.
+
+    `is_urgent` and `check_at` make the synchronizer compare it with the replay at once, before its routine checks.
+    """
     fresh = {"state": DeliveryState.WAITING, "attempt": 0, "fencing_token": 0, "retry": None, "outcome": None}
     return _make_transition(
         Transition.REOPEN, delivery, {**fresh, "task_id": task_id, "is_urgent": True, "check_at": 0.0}
@@ -112,6 +116,7 @@ def leave_queue(locked: list[Delivery]) -> None:
 
 
 def end_canceled(locked: list[Delivery], task_ids: dict[str, str]) -> None:
+    """Link the deliveries of canceled tasks, and end them as REVOKED. `task_ids` is by reference."""
     revoked = {"state": DeliveryState.REVOKED.value, "outcome": as_text("revoked"), "has_ended": True}
     for delivery in locked:
         _check(Transition.LINK, delivery, {"task_id": task_ids[delivery.reference]})

@@ -34,9 +34,9 @@ from orbit_sdk.worker.running.processes import set_overseer
 from orbit_sdk.worker.worker import ExtensibleWorker
 
 _log = logging.getLogger("orbit_sdk.celery")
-CONNECT_SECONDS = 0.2
-REVIEW_SECONDS = 1.0
-RECORD_SECONDS = 5.0
+CONNECT_SECONDS = 0.2  # between checks while the worker is not connected
+REVIEW_SECONDS = 1.0  # between calls of `review_hooks`
+RECORD_SECONDS = 5.0  # between heartbeats
 FORGET_SECONDS = 3600.0  # after which the row of a killed worker is deleted
 
 SLOW_SECONDS = 2.0  # Hooks that end sooner cost no database write.
@@ -50,7 +50,7 @@ class Presence:
         self._client = client
         self._name = this_worker().name
         self._queue_names: dict[str, str] = {}
-        # the start time and the process ID, by reference
+        # The tasks with slow hooks: their start times and process IDs, by reference.
         self._in_hooks: dict[str, tuple[float, int]] = {}
         self._recorded_at = -math.inf
         self._started_at = time.time()
@@ -130,13 +130,17 @@ class Presence:
 
 @dataclass(eq=False)
 class _Watch:
+    """Describes one task while its hooks run."""
+
     reference: str
     label: str
     pid: int
     started_at: float  # of the task, from which its time limit counts
-    slow_at: float
+    slow_at: float  # when its hooks begin to count as slow
     limit_seconds: float
-    ends_at: float = math.inf  # when `review_hooks` drops the copy of a child's watch, unless it is called again
+    # When `review_hooks` drops the worker's copy of a child's watch. Each call of the copy postpones this. A process's
+    # own watch never expires, because `watching_hooks` removes it.
+    ends_at: float = math.inf
 
     def __call__(self, ctx: object, pid: int) -> None:
         """List a child's slow hooks in the worker's process, for as long as the worker keeps calling this overseer."""

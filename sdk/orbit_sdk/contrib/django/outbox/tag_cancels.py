@@ -3,8 +3,9 @@
 The *targets* are the tasks and unsent entries that have the tag now, so later calls are unaffected. A task is named by
 its task ID, and an unsent entry by its reference. Orbit looks up a task by either.
 
-A canceled task's follow-ups must still run. They inherit its tag, so a repeated cancel must *spare* them. Only the key
-of its outbox entry shows that a task is a follow-up, and of which cause.
+Canceling a task can cause a follow-up task, such as its `on_failure`, which must run. But the follow-up inherits the
+tag, so a second cancel of that tag would find it, and must *spare* it. Only the idempotency key of its outbox entry
+shows that a task is a follow-up, and which task was its cause.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -32,12 +33,13 @@ from orbit_sdk.tasks.reading import CANCELABLE, TagSearch, TaskReader
 
 _ENTRIES_PER_TASK = 100  # Reading a task costs about as much as reading this many entries.
 
-FIRST_ROWS = 50  # Each later read of `UnsentEntries` is GROWTH times as large.
-GROWTH = 4
+FIRST_ROWS = 50  # in the first read of `UnsentEntries`
+GROWTH = 4  # Each later read is this many times as large as the one before.
 IDS_PER_QUERY = 900  # Old SQLite takes at most 999 parameters.
 
-# Ranges of the index by state, destination and `fairness_hash`. Releases before 2.0 gave superseded entries the lowest
-# hash, BEFORE_ALL_KEYS, so CURRENT skips them without reading them. The other range includes them.
+# The `ranges` for `UnsentEntries`, which are parts of the index by state, destination and `fairness_hash`. CURRENT has
+# the unsent entries that were not superseded. Releases before 2.0 gave superseded entries the lowest hash,
+# BEFORE_ALL_KEYS, so it skips them without reading them.
 CURRENT = (
     Q(state=OutboxState.PENDING, fairness_hash__gt=BEFORE_ALL_KEYS),
     Q(state=OutboxState.REFUSED, fairness_hash__gt=BEFORE_ALL_KEYS),
@@ -56,11 +58,13 @@ def cancel_all(reader: TaskReader, tag: str, reason: str | None, destination: st
 
 
 def _find_targets(reader: TaskReader, tag: str, destination: str) -> list[tuple[str, controls.EntryState | None]]:
+    """Return each target's task ID or reference, with its entry's state if it is unsent."""
     tagged_entries = UnsentEntries(tag, destination)
     # The outbox is read before Orbit, or an entry that is sent meanwhile would be missed.
     unsent_keys, unsent_by_reference = _unsent(tagged_entries, destination)
     parent_id_by_task = reader.cancelable_with_tag(tag)
 
+    # Collect the key and the task ID of each possible follow-up. An unsent entry has no task ID.
     calls = [(key, "") for key in unsent_keys]
     calls += _sent_follow_ups(reader, tagged_entries, tag, destination, parent_id_by_task)
     relevant_ids = {*parent_id_by_task, *parent_id_by_task.values(), *unsent_by_reference}
@@ -162,8 +166,8 @@ def _caused_by_cancels(
 def _was_canceled(reader: TaskReader, task_id: str, tag: str) -> bool:
     """Return whether a follow-up's cause, given by task ID or reference, has the tag and was canceled or asked to stop.
 
-    A refused entry counts too. Its refusal has caused a follow-up, which must run because canceling the entry will not
-    cause another.
+    A refused entry counts as canceled too. Its refusal has already caused the follow-up, and canceling the entry causes
+    no second one. Unless the first is spared, none would run.
     """
     task = _find(reader, task_id)
     if task is not None and tag in task.tags and (task.state is TaskState.CANCELED or task.cancel_requested):
@@ -196,6 +200,7 @@ class UnsentEntries:
         self._newest = self._tagged_before(None, FIRST_ROWS)
 
     def newest_first(self, ranges: tuple[Q, ...], condition: Q, *, before: int | None) -> Iterator[OutboxEntry]:
+        """Yield the matching entries whose IDs are below `before`."""
         for batch in self._batches(ranges, condition, before, FIRST_ROWS):
             yield from batch.order_by("-pk")
 
@@ -215,6 +220,7 @@ class UnsentEntries:
             size = min(size * GROWTH, IDS_PER_QUERY)  # The condition may reject thousands of candidates.
 
     def _ids(self, ranges: tuple[Q, ...], before: int | None) -> Iterator[int]:
+        """Yield the IDs of the tag's entries that may match, newest first."""
         count = FIRST_ROWS
         tagged = self._newest if before is None else self._tagged_before(before, count)
         while True:
@@ -230,6 +236,7 @@ class UnsentEntries:
             tagged = self._tagged_before(before, count)
 
     def _tagged_before(self, before: int | None, count: int) -> list[tuple[int, str | None]]:
+        """Return the ID and the state of the tag's newest `count` entries below the ID `before`."""
         rows = self._tag_rows if before is None else self._tag_rows.filter(entry_id__lt=before)
         state = Subquery(self._entries.filter(pk=OuterRef("entry_id")).values("state"))
         return list(rows.order_by("-entry_id").values_list("entry_id", state)[:count])
@@ -242,4 +249,5 @@ class UnsentEntries:
         return in_range.order_by("fairness_hash", "next_attempt_at", "pk").values_list("pk", has_tag)
 
     def has_more_entries_than(self, count: int) -> bool:
+        """Return whether the tag has more than `count` entries, sent or not. `count` must be at least FIRST_ROWS."""
         return len(self._newest) == FIRST_ROWS and self._tag_rows.order_by("-entry_id")[count:].exists()

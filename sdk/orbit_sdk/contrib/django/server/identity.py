@@ -4,7 +4,11 @@ A second database would fire every schedule again, and would not know the tasks 
 restored backups can repeat work, so they are refused too. The project *adopts* the first database that it meets, in a
 `NodeDatabase` row. `ProjectGuard` makes the corresponding check of the project's own database.
 
-A starting server compares `last_sent()` and `outbox()` with its database, and `admit()` judges its findings.
+The project passes `last_sent()` and `outbox()` to a starting server. The server compares them with its database, and
+reports what it has found. `admit()` then decides whether it may start.
+
+A refusal stores the database's ID in the row's `refused_id`. A confirmation adopts that database and sets
+`accepts_copy`, which overrides the objections to a copy or a backup until a server has started.
 """
 
 import logging
@@ -191,6 +195,7 @@ class DatabaseGuard:
 
 
 def _objections(row: NodeDatabase, database_id: str, is_copy: bool, is_restored: bool) -> dict[str, str]:
+    """Return the objections to Orbit's database, each with what a confirmation would allow."""
     objections = {}
     is_another = row.database_id != database_id
     if is_another:
@@ -222,6 +227,7 @@ def confirm_database(namespace: str | None, database_id: str, project: ProjectGu
 
 
 def _switch(namespace: str | None, database_id: str) -> bool:
+    """Adopt the database if it was refused last. Return whether it is now the adopted one."""
     rows = _databases().filter(namespace=namespace)
     rows.filter(refused_id=database_id).update(database_id=database_id, refused_id="", accepts_copy=True)
     return rows.filter(database_id=database_id).exists()

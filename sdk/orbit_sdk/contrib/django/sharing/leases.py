@@ -36,6 +36,7 @@ from orbit_sdk.worker.databases.guard import own_statements
 
 _log = logging.getLogger("orbit_sdk.tasks")
 TERM_SECONDS = 4.0
+# The next three are durations, as multiples of the term.
 RENEW_TERMS = 0.4  # between two renewals
 ANNOUNCE_TERMS = 5  # between two announcements of a standby
 WANTED_TERMS = 7  # for how long an announcement counts
@@ -60,8 +61,8 @@ class _Row(NamedTuple):
     """
 
     holder: str = _NOBODY
-    age: float = math.inf
-    wanted_age: float = math.inf
+    age: float = math.inf  # seconds since the last renewal
+    wanted_age: float = math.inf  # seconds since a standby last announced itself
 
 
 class SharedJobLease:
@@ -88,11 +89,11 @@ class SharedJobLease:
         self._row = _Row()
         self._due_at = -math.inf  # the next regular refresh, which `at_once` can bring forward
         self._retry_at = -math.inf  # the end of the pause after a database error, which even `at_once` respects
-        self._create_at = -math.inf
-        self._failed_at = -math.inf
+        self._create_at = -math.inf  # the earliest time to create a missing row
+        self._failed_at = -math.inf  # of the job's last error of any kind
         if connections.settings[self._rows.db]["ENGINE"] == "django.db.backends.dummy":
             self._retry_at = math.inf  # The project has no database, so the job always runs without a lease.
-        self._has_failed = False
+        self._has_failed = False  # True from an error that was not the database's until the job succeeds.
         self._has_warned = False
 
     @property
@@ -105,6 +106,7 @@ class SharedJobLease:
 
     @property
     def is_shared(self) -> bool:
+        """Whether this process knows of another one that holds or wants the job."""
         return self.is_standby or self._row.wanted_age < WANTED_TERMS * self._term
 
     @property
@@ -225,7 +227,7 @@ class SharedJobLease:
         return True
 
     def _renew(self) -> bool:
-        if not self._heartbeat_file("renewed").touch():
+        if not self._heartbeat_file("renewed").touch():  # Without a file, the renewal goes into the row.
             return self._pass_to(self._name)
         self._row = self._row._replace(age=0.0)
         return True
@@ -253,6 +255,7 @@ class SharedJobLease:
         return has_won
 
     def _do_without(self, error: Exception) -> None:
+        """Let the job run without a lease after a database error, and pause before the next refresh."""
         if not self._has_warned:
             _log.warning(
                 "Other instances may repeat the job %s, because its lease is unavailable: %s", self._job, error

@@ -39,8 +39,8 @@ CHECK_SECONDS = 60.0
 # A search for refusals can be slow, so the next one waits at least this many times as long as it took.
 PAUSE_RATIO = 100
 PAUSE_SECONDS_MAX = 600.0
-WAIT_SECONDS = 10.0
-SENDERS_MAX = 10
+WAIT_SECONDS = 10.0  # for a mail to be sent
+SENDERS_MAX = 10  # No alert is claimed while this many mails are still being sent.
 
 _unknown_log = logging.getLogger("orbit_sdk.settled")
 UNKNOWN_CHECK_SECONDS = 10.0
@@ -78,6 +78,7 @@ class AdminMail:
             self._send(alert, "Check whether the work took effect, then record your decision:", self._link_of(alert))
 
     def send_failures(self) -> float:
+        """Mail the due alerts about dead letters and refusals. Return the seconds until the next check."""
         if settings.DEBUG or not settings.ADMINS:  # Django mails no errors in development either.
             return CHECK_SECONDS
         for alert in self._claim({"kind": "DEAD_LETTERS"}):
@@ -209,7 +210,8 @@ class UnknownTasks:
     def __init__(self, client: OrbitClient, mail: AdminMail | None = None) -> None:
         self._client = client
         self._mail = mail
-        # Pairs of a task id and its attempts. `_seen` has all those of the last check.
+        # Pairs of a task id and its number of attempts. `_seen` has all that the last check found. `_logged` lacks
+        # those that Orbit is still resolving.
         self._seen: set[tuple[str, int]] = set()
         self._logged: set[tuple[str, int]] = set()
 

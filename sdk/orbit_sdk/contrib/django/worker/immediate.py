@@ -43,7 +43,8 @@ from orbit_sdk.worker.outcomes import Fail, Report, failure
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
 
 STEPS_MAX = 1000  # as on a server
-# The results of the running workflow's calls, and its descendants', by key.
+# A workflow's code runs from its start after each wait, and so repeats its `enqueue()` calls. This has the results of
+# those calls, and of its descendants' calls, by idempotency key.
 _workflow_results: ContextVar[dict[str, ImmediateResult] | None] = ContextVar("orbit_immediate_calls", default=None)
 
 
@@ -120,7 +121,8 @@ def run_call(
     """Run the task, in place of `ImmediateBackend.enqueue`. A call that a workflow repeats gets its first result."""
     backend.validate_task(task)
     results = _workflow_results.get()
-    key = workflow_calls.next_key(task.module_path, (args, kwargs))
+    key = workflow_calls.next_key(task.module_path, (args, kwargs))  # None outside a workflow
+    # The called task runs right here, but its own calls must not count as those of the calling workflow.
     with workflow_calls.unkeyed():
         if results is None or key is None:
             return _run_new_call(backend, task, args, kwargs)
@@ -200,6 +202,7 @@ class _ImmediateOrbit(SimulatedOrbit):
             self._handlers.add(function, name=name, version=version)
 
     def run_root(self) -> None:
+        """Run all tasks as far as they can go, and update the root's result."""
         self.run_until_idle()
         result = self._root
         row = self.get_task(result.metadata["task_id"])
@@ -269,6 +272,7 @@ class _Publisher(ChildPublisher):
         self._orbit = orbit
 
     def expect(self, task: Any) -> None:
+        """Register the handler of a child that is about to be submitted."""
         self._orbit.add(task)
 
 

@@ -16,7 +16,7 @@ from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 _log = logging.getLogger("orbit_sdk.tasks")
 FAILURE_SECONDS = 5.0  # after an error
 STANDBY_SECONDS = 1.0  # while another process holds the job's lease
-DENIED_SECONDS = 300.0
+DENIED_SECONDS = 300.0  # after Orbit has denied a permission
 
 
 def poll(
@@ -27,7 +27,11 @@ def poll(
     release: Callable[[], None] = release_connections,
     shares_connection: bool = False,
 ) -> None:
-    """Call `check`, which returns the seconds until its next call. `purpose` completes "This worker cannot …"."""
+    """Call `check` until `stopping` is set. It returns the seconds until its next call.
+
+    `purpose` completes "This worker cannot …". `release` runs after each check. With `shares_connection`, checks borrow
+    the database connection that the jobs share.
+    """
     guard_connections()
     pause = 0.0
     last_error_type: type[Exception] | None = None

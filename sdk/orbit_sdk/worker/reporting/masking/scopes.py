@@ -1,7 +1,8 @@
 """Keeps the arguments of a sensitive task out of its errors, its progress messages, all log records and Sentry.
 
-Hooks in logging and Sentry find a block's `Mask` in `attempt_scope`. An exception is usually logged after it has left
-the block, so the mask is also attached to it.
+A masked block puts its `Mask` in `attempt_scope`. There it is found by the code that `log_records.py` and `sentry.py`
+add to those libraries, unless its `in_logging` is false. An exception is usually logged after it has left the block, so
+the mask is also attached to it.
 """
 
 from collections.abc import Iterator
@@ -16,7 +17,7 @@ def masking(payload: object, *, when: bool) -> AbstractContextManager[None]:
     """Hide the values in `payload` during a block. Inside another such block, the outer mask is kept instead."""
     if not when:
         return nullcontext()
-    outer_mask = mask_for()
+    outer_mask = mask_for()  # the current mask, but only if it applies to logging
     mask = Mask(payload) if outer_mask is None else outer_mask
     return _masking_block_and_its_errors(mask)
 
@@ -31,7 +32,8 @@ def masking_errors(payload: object, *, when: bool) -> AbstractContextManager[Non
 def also_masking(values: set[str], *, in_logging: bool) -> AbstractContextManager[None]:
     """Hide further texts, such as the decoded arguments of a pickled Celery message.
 
-    They join the current mask until its block ends, or get a new one, which logs and Sentry use only with `in_logging`.
+    They are added to the current mask, and stay in it until that mask's own block ends. If there is none, they get a
+    new mask for this block, which applies to logging and Sentry only with `in_logging`.
     """
     attempt_values = attempt_scope.current()
     mask = attempt_values.mask

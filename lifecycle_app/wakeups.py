@@ -2,5 +2,5 @@
 
 import threading
 
-DELIVER = threading.Event()
-NOTIFY = threading.Event()
+DELIVER = threading.Event()  # wakes the delivery of commands to storage nodes
+NOTIFY = threading.Event()  # wakes the sending of notifications

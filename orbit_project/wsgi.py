@@ -23,8 +23,9 @@ from orbit_project.serving.maintenance import COUNTING_STOP_SECONDS, counting, n
 
 @cache
 def _store_counts() -> None:
-    """Starts the threads that store task counts at the first request, because threads that start on import would not
-    survive a fork.
+    """Starts the threads that store task counts.
+
+    The first request calls this, because threads that started on import would not survive a fork.
     """
     for loop in (counting(), naming()):
         loop.start()

@@ -41,6 +41,7 @@ OWNED_SHOWN_MAX: Final = 50
 HANDLERS_IN_LIST_MAX: Final = 2
 QUEUES_IN_LIST_MAX: Final = 6
 _FLOW_NOTE: Final = _("built in, runs task workflows")
+# By close code: the tone and the text with which a session's page explains why its connection was closed.
 _CLOSURES: Final[dict[int, tuple[str, Any]]] = {
     CloseCode.NORMAL: ("info", _("The worker had finished its tasks and asked to stop.")),
     CloseCode.NODE_RESTARTS: ("info", _("The node restarted, or an operator drained the worker.")),
@@ -95,6 +96,8 @@ def _contains(column: str, text: str) -> Q:
 
 
 class VersionFilter(DropdownFilter):
+    """Filters by one of the two versions in the column `sdk`, which has the SDK's and then the application's."""
+
     part: str  # a field of `Versions`
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
@@ -202,8 +205,10 @@ def _is_celerys_own(name: str, version: str) -> bool:
 
 
 def _slots_text(running: int, slots: int) -> str:
-    """Returns "in use / total". Prefetched tasks can be RUNNING without a slot, so the number is capped, except for a
-    paused worker, which announces 0 slots.
+    """Returns "in use / total".
+
+    Prefetched tasks can be RUNNING without a slot, so the number in use is capped at the total. A paused worker
+    announces 0 slots, and its number is not capped.
     """
     return f"{min(running, slots) if slots else running} / {slots}"
 
@@ -242,6 +247,7 @@ class WorkerSessionAdmin(OrbitModelAdmin):
         return filters.annotate_now(super().get_queryset(request))
 
     def complete(self, rows: list[Any]) -> None:
+        """Adds the queue names, running tasks and lost leases to the sessions on a page of the list."""
         losses_by_session = lost_leases([session.pk for session in rows])
         queue_ids_by_session = {session.pk: json.loads(session.queue_ids) for session in rows}
         queue_ids = {queue_id for of_session in queue_ids_by_session.values() for queue_id in of_session}
@@ -328,6 +334,7 @@ class WorkerSessionAdmin(OrbitModelAdmin):
             "slots": _slots_text(running_per_session(queue_ids).get(target.pk, 0), target.capacity),
             "flow_handler": FLOW_HANDLER,
             "flow_note": _FLOW_NOTE,
+            # The template calls the owned tasks "held".
             "held": calls.with_calls(
                 calls.with_payload_start(first_tasks, may_read=operator.may(rights.Right.READ_PAYLOAD))
             ),

@@ -23,7 +23,7 @@ from workers_app.models import WorkerSession
 
 
 def connected_workers(*namespace_ids: str) -> list[Worker]:
-    """Returns the workers that accept tasks, and have a recent heartbeat, which those of a killed server lack."""
+    """Returns the workers that accept tasks and have a recent heartbeat. Those of a killed server have none."""
     with reading() as tx:
         now_us = tx.now_us
     return workers_at(now_us, namespace_ids)
@@ -46,6 +46,7 @@ def workers_at(now_us: int, namespace_ids: Collection[str]) -> list[Worker]:
 
 
 def sessions_at(now_us: int) -> QuerySet[WorkerSession]:
+    """Returns the sessions that are connected and have a recent heartbeat at this time."""
     return WorkerSession.objects.filter(disconnected_at=None, seen_at__gt=now_us - SILENT_NODE_SECONDS * US_PER_SECOND)
 
 
@@ -93,6 +94,7 @@ class _Silent(NamedTuple):
 
 
 def unresponsive_workers(tenants: Tenants = None) -> AttentionSummary:
+    """Counts the sessions that are marked as connected, but whose heartbeats have stopped."""
     with reading() as tx:
         silent = WorkerSession.objects.filter(seen_at__lt=tx.now_us - SILENT_NODE_SECONDS * US_PER_SECOND)
     silent = filter_by_tenants(silent.filter(connection_id__isnull=False), "namespace__application_id", tenants)

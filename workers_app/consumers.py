@@ -42,11 +42,13 @@ class WorkerConsumer(AsyncWebsocketConsumer):
         await self.accept(SUBPROTOCOL)
         has_room = self._hub.make_room_for(principal.application_id)
         if not has_room:
-            # After an immediate refusal, the worker would reconnect immediately.
+            # The connection is closed below, with a code that tells the worker why. The delay keeps the worker from
+            # reconnecting at once.
             await asyncio.sleep(limits.REFUSAL_SECONDS)
         address = (self.scope.get("client") or ("", 0))[0]
         self._connection = self._hub.connect(principal=principal, address=address, transport=self)
         if has_room:
+            # The socket is served even if its Host header is not allowed. `welcome` warns that HTTP calls will fail.
             self._connection.opened(api_refusal=headers.host_refusal(self.scope))
         else:
             reason = f"the node has reached its limit of {settings.ORBIT.max_connections} connections; try another node"
@@ -57,6 +59,7 @@ class WorkerConsumer(AsyncWebsocketConsumer):
         await self._connection.received(text_data)
 
     async def disconnect(self, code: int | None, by_socket: Closure | None = None) -> None:
+        """`by_socket` is the reason if the server's WebSocket layer, or an error here, has closed the connection."""
         if self._connection is not None:
             await self._connection.lost(by_socket)
 
@@ -67,12 +70,14 @@ class WorkerConsumer(AsyncWebsocketConsumer):
         await self.scope["wait_for_reader"]()
 
     async def __call__(self, scope: Mapping[str, Any], receive: Any, send: Any) -> None:
-        """Replaces Channels' loop, which skips `disconnect` after an error. For each frame, that loop also creates an
-        asyncio task, and closes old database connections in a thread that all sockets share.
+        """Serves the connection, in place of Channels' loop.
+
+        That loop skips `disconnect` after an error. For each frame, it also creates an asyncio task, and closes old
+        database connections in a thread that all sockets share.
         """
         self.scope, self.base_send = scope, send
         message = await receive()  # websocket.connect
-        by_socket = None  # why the server's side closed, if it did
+        by_socket = None
         try:
             await self.connect()
             if self._connection is None:

@@ -154,6 +154,8 @@ def close_session(
             if resumed_session is not None:
                 # This server may have claimed more until it noticed the takeover. Those tasks are not in the `welcome`.
                 first_id_after_resume = ids.id_floor(from_datetime(resumed_session.connected_at))
+                # `unsent` marks an attempt that a claim has started but that never ran. Its start is undone in any
+                # case.
                 to_release = [ref for ref in unstarted if ref.unsent or ref.attempt_id >= first_id_after_resume]
         if to_release:
             ledger = Ledger(tx)
@@ -177,7 +179,7 @@ def _store_closure(tx: Tx, session: QuerySet[WorkerSession], closure: Closure) -
 
 
 def prune() -> int:
-    """Disconnects the sessions without a heartbeat, and deletes old ones."""
+    """Disconnects the sessions without a heartbeat, and deletes old ones. Returns how many it has deleted."""
 
     def run(tx: Tx) -> int:
         without_heartbeat = WorkerSession.objects.filter(seen_at__lt=tx.now_us - DEAD_AFTER_SECONDS * US_PER_SECOND)
@@ -210,7 +212,11 @@ class WatchReport:
 def watch(
     connected: Sequence[Connected], *, reserved_queues: Collection[str], mark_seen: bool, inquiries: bool = False
 ) -> WatchReport:
-    """Finds out what must end or change the connections. `mark_seen` also writes their heartbeats."""
+    """Finds out what must end or change the connections.
+
+    `reserved_queues` are those in which the workers have reservations, and are checked for a pause. `mark_seen` also
+    writes the sessions' heartbeats, and `inquiries` also looks for due inquiries.
+    """
     with reading() as tx:
         principals, rows = _read_by_credential(tx, connected)
         now_us = tx.now_us

@@ -79,6 +79,7 @@ def with_work(connections: Collection[Connected]) -> list[Connected]:
     rows = _waiting_in({connected.namespace_id for connected in connections}).filter(storage_node__isnull=False)
     local_ids = {connected.connection_id for connected in connections}
     node_and_connection_ids = rows.values_list("storage_node_id", "sent_connection_id").distinct()
+    # A row is unsent unless it is marked with one of these connections. An earlier connection's mark does not count.
     node_ids = {node_id for node_id, connection_id in node_and_connection_ids if connection_id not in local_ids}
     return [connected for connected in connections if connected.storage_node_id in node_ids]
 

@@ -28,6 +28,7 @@ from tasks_app.models import Event, EventHead
 def read_feed(
     principal: Principal, *, after: int, limit: int, since: int = 0, with_events: bool = True
 ) -> tuple[Sequence[Event | Notification], int]:
+    """Returns up to `limit` events and notifications after position `after`, and the position to continue from."""
     namespace_id = principal.namespace_id
     if has_unnumbered(namespace_id, since):
         run_transaction(partial(_assign_positions, namespace_id, since, limit))
@@ -41,11 +42,12 @@ def read_feed(
     entries: list[Event | Notification] = [*events, *changes[:limit]]
     entries.sort(key=attrgetter("position"))
     if len(entries) >= limit:
-        end = entries[limit - 1].position or end
+        end = entries[limit - 1].position or end  # Every entry has a position, so `or` only narrows the type.
     return entries[:limit], end
 
 
 def start_now(namespace_id: str) -> Place:
+    """Returns the place of a reader that wants only what happens from now on."""
     # No transaction can still commit an entry from before this time.
     since = event_feed.committed_until()
     # Number what has already committed, so that it comes before the returned position.
@@ -60,6 +62,7 @@ def start_now(namespace_id: str) -> Place:
 
 
 def start_at(namespace_id: str, at_us: int) -> Place:
+    """Returns the place of a reader that wants the events and notifications from `at_us` on."""
     before_events = event_feed.rewound(start_now(namespace_id), Event.objects.all(), namespace_id, at_us)
     return event_feed.rewound(before_events, Notification.objects.all(), namespace_id, at_us)
 

@@ -94,6 +94,7 @@ def _frame(frame_type: FrameType, **members: Any) -> bytes:
 
 
 def parse(frame: Frame) -> Identity | StorageProtocol | TaskReport:
+    """Returns the message in a frame, or for a hello the protocol that the node speaks. Raises FrameRefused."""
     try:
         document = _document(frame.body)
         if document.kind != "object":
@@ -125,7 +126,10 @@ class _Invalid(Exception):
 
 
 class _Members:
-    """`known` lists the names that the message defines, only so that other spellings of them can be rejected."""
+    """Reads and checks the members of a JSON object.
+
+    `known` lists the names that the message defines, only so that other spellings of them can be rejected.
+    """
 
     def __init__(self, node: JsonNode, *known: str) -> None:
         self._members = node.members()
@@ -135,7 +139,7 @@ class _Members:
                 raise _Invalid(f"has a field whose name is a different spelling of {misspelled[0]}")
 
     def has(self, key: str) -> bool:
-        """Serialisers of other languages write unset members as null."""
+        """Treats null as missing, because serialisers of other languages write unset members as null."""
         return key in self._members and self._members[key].kind != "null"
 
     def node(self, key: str, kind: str, what: str, *, size_max: int | None = None) -> JsonNode:
@@ -241,7 +245,7 @@ class FrameType(IntEnum):
     DOWNLOAD_POST = 1
     DELETE_GALLERY = 2
     GALLERY_STATUS = 3
-    LEGACY_4 = 4
+    LEGACY_4 = 4  # Types 4 to 9 are reserved. Orbit logs and ignores them.
     LEGACY_5 = 5
     LEGACY_6 = 6
     LEGACY_7 = 7
@@ -284,6 +288,7 @@ def encode_frame(frame_type: FrameType, body: bytes) -> bytes:
 
 
 def read_header(data: bytes | bytearray, at: int, lengths_max: Mapping[FrameType, int]) -> tuple[FrameType, int]:
+    """Returns a frame's type and length. `lengths_max` has the types that are accepted now, with their limits."""
     code, length = _HEADER.unpack_from(data, at)
     if code > max(FrameType):
         raise FrameRefused(f"frame type {code} is unknown")
@@ -326,6 +331,7 @@ class FrameDecoder:
 
 
 def check_whole(message: bytes) -> None:
+    """Raises FrameRefused unless a WebSocket message consists of one or more whole frames."""
     at = 0
     while at < len(message):
         if len(message) - at < FRAME_HEADER_BYTES:

@@ -19,13 +19,14 @@ from tasks_app.contract.version import VERSION
 from tasks_app.observability import tracing
 from tasks_app.observability.database_messages import without_data
 
+# The processors that both structlog's events and the standard library's records pass through.
 _SHARED: list[Any] = [
     structlog.contextvars.merge_contextvars,
     structlog.stdlib.add_log_level,
     structlog.stdlib.add_logger_name,
     structlog.processors.TimeStamper(fmt="iso", utc=True),
 ]
-_renderers: list[Any] = []
+_renderers: list[Any] = []  # the last processors, which format a line; `logging_settings` chooses them
 
 _ENDPOINT_VARIABLES = ("OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
 

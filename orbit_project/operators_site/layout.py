@@ -11,6 +11,7 @@ from django.utils.module_loading import import_string
 from django.utils.translation import gettext_lazy as _
 
 
+# The next four functions supply `shown`, the test of whether a request's user sees a menu item.
 def _for_projects(request: HttpRequest) -> bool:
     return hasattr(request.user, "is_project_user")
 
@@ -54,6 +55,7 @@ def _item(
 
 def _selected_link(request: HttpRequest) -> str | None:
     """Returns the most specific menu link that matches the request. The theme would select every matching link."""
+    # Every menu item asks for this, so the result is cached in the request.
     if "orbit.menu_link" not in request.META:
         # Only the items from `_item` have "active". This leaves out the dashboard, whose path would match every page.
         links = [item["link"](request) for group in _MENU for item in group["items"] if "active" in item]
@@ -82,7 +84,7 @@ _OVERVIEW = [
     {"title": _("Dashboard"), "icon": "dashboard", "link": reverse_lazy("admin:index")},
     _page(_("Tasks"), "task", "tasks_app.task"),
     _item(_("Task functions"), "function", "admin:tasks_app_functions", "tasks_app.view_handler"),
-    _page(_("Running tasks"), "play_circle", "tasks_app.task", query="?question=held"),
+    _page(_("Running tasks"), "play_circle", "tasks_app.task", query="?question=held"),  # running or reserved
     _item(_("Unknown outcomes"), "help", "admin:tasks_app_unknown", "tasks_app.view_task", badge=_UNKNOWN_BADGE),
     _item(_("Dead letters"), "error", "admin:tasks_app_dead_letters", "tasks_app.view_task", badge=_DEAD_BADGE),
 ]

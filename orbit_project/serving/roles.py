@@ -59,6 +59,8 @@ MAINTENANCE_STOP_SECONDS = 1.0
 
 
 class LoopsPart:
+    """A part that starts and stops some periodic jobs. It runs no attempts, so a drain never waits for it."""
+
     is_drained = True
     attempts_running = 0
 
@@ -90,6 +92,7 @@ def parse_roles(text: str) -> tuple[str, ...]:
 def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
     configuration = settings.ORBIT
     load = Load()
+    # `relay` passes hints from threads to the event loop. It is unrelated to `outbox_relay`, which sends entries.
     relay, throttle = HintRelay(), Throttle(load)
     consumers: dict[str, AsgiApplication] = {}
     address = configuration.node_addr
@@ -97,6 +100,7 @@ def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
     if "workers" in roles:
         hub = WorkersHub(node_id=configuration.node_id, relay=relay, admit_claim=throttle.admit_claim, load=load)
 
+    # Every node has this part. It records the node's heartbeat, and serves storage nodes if the roles say so.
     lifecycle = LifecyclePart(
         owner=Owner(configuration.node_id),
         roles=roles,
@@ -108,7 +112,7 @@ def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
     )
     # Parts stop in reverse order. The metrics part is first, so that its last counts include the work of all others.
     parts: list[Part] = [_metrics_part(load), lifecycle]
-    if should_listen(configuration):
+    if should_listen(configuration):  # for PostgreSQL's notifications
         parts.append(Listener(lifecycle.owner.incarnation, relay.pace))
     parts += _parts_for_database(lifecycle.owner.incarnation, load)
 
@@ -148,6 +152,7 @@ def _metrics_part(load: Load) -> LoopsPart:
 
 
 def _parts_for_database(incarnation: str, load: Load) -> list[Part]:
+    """Returns the parts that only some database engines need."""
     parts: list[Part] = []
     dialect = backend_of(connections[DATABASE]).dialect
     if not dialect.has_single_writer:  # These loops spare concurrent writers the lock on a queue's row.

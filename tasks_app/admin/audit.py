@@ -30,6 +30,7 @@ from tasks_app.models import ActorKind, AuditEntry
 
 EXPORTED_COLUMNS: Final = tuple(field.attname for field in AuditEntry._meta.fields)
 
+# By an entry's `object_type`: the model of such objects, and the lookup or expression that gives their name.
 _TYPES: Final[dict[str, tuple[str, str | Coalesce]]] = {
     "application": ("tasks_app.Application", "name"),
     "bulk": ("tasks_app.BulkOperation", "bulk_id"),
@@ -43,6 +44,7 @@ _TYPES: Final[dict[str, tuple[str, str | Coalesce]]] = {
     "webhook": ("tasks_app.Webhook", "name"),
     "worker_session": ("workers_app.WorkerSession", "worker_name"),
 }
+# The labels of the object types that have no admin page.
 _OTHER_TYPES: Final = {"database": _("Database"), "operator": _("Operator")}
 
 Reference = tuple[str, str]  # object type, ID
@@ -76,7 +78,8 @@ class AuditEntryAdmin(OrbitModelAdmin):
     search_help_text = _("Exact object name or ID, username, credential ID, action, reason or request ID")
     unindexed_search = ("=actor", "=action", "=reason", "=request_id")
     indexed_search_label = _("Object, or changes by users and commands")
-    # `data["answer"]` is the response of the external service that `lifecycle_app` calls.
+    # `data["answer"]` is the response of the external service that `lifecycle_app` calls. Only users who may read
+    # payloads see it.
     payload_members = {"data": "answer"}
     list_before_template = "orbit/audit_export.html"
 
@@ -111,7 +114,10 @@ class AuditEntryAdmin(OrbitModelAdmin):
         return _with_caption(entry.actor_link or clipped(entry.actor), entry.get_actor_kind_display())
 
     def indexed_conditions(self, request: HttpRequest, term: str) -> list[Q]:
-        """Also matches an object's name, and the actor or action of the entries that the index of actor kinds finds."""
+        """Adds two kinds of matches to a search: an object's name, and the actor or action of a user or command.
+
+        The entries of users and commands are few, and the index of actor kinds finds them.
+        """
         by_people = Q(actor_kind__in=[ActorKind.USER, ActorKind.COMMAND]) & (actor_named(term) | Q(action=term))
         return [*super().indexed_conditions(request, term), by_people, *about_named(request, term)]
 
@@ -137,6 +143,7 @@ def _with_caption(name: str, caption: str) -> str:
 
 
 def reference_links(request: HttpRequest, references: Iterable[Reference]) -> dict[Reference, str]:
+    """Returns an HTML link for each object that still exists and that the user may see."""
     ids_by_type = defaultdict(set)
     for object_type, object_id in references:
         ids_by_type[object_type].add(object_id)

@@ -22,6 +22,7 @@ TASK_INSERT_COLUMNS = (
     "fencing_token", "yields", "yieldable", "replayed_from", "plan_id", "parent_task_id", "traceparent", "created_at",
     "updated_at", "reference", "fairness_key", "origin", "unique_key", "expires_in_ms",
 )  # fmt: skip
+# An idempotency record.
 RECORD_COLUMNS = (
     "record_id", "namespace_id", "operation", "idempotency_key", "digest", "task_id", "queue_id", "created_at",
 )  # fmt: skip

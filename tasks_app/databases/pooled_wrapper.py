@@ -37,7 +37,7 @@ IDLE_SECONDS_BEFORE_PING = 3.0
 class PooledWrapper(BaseDatabaseWrapper):
     # The names of the wrapper's attributes that describe the driver's connection. They go to the pool with it.
     session_attributes: ClassVar[tuple[str, ...]] = ()
-    has_result_sets: ClassVar[bool] = False
+    has_result_sets: ClassVar[bool] = False  # whether the driver returns one result for each statement of a packet
     is_lost = False  # set by the engine's backend after a fatal error; the connection is then not used again
 
     def __init__(self, settings_dict: dict[str, Any], alias: str = DEFAULT_DB_ALIAS) -> None:
@@ -134,6 +134,7 @@ class PooledWrapper(BaseDatabaseWrapper):
 
     def _begin_use(self, *, may_use_renewal_connection: bool = False) -> None:
         if self._lender is not None and not self._uses and not self.in_atomic_block:
+            # `borrower.deadline` is the time by which this thread's transaction must end, if it has such a limit.
             seconds = max(1.0, min(RESPONSE_TIMEOUT_SECONDS, borrower.deadline - time.monotonic()))
             loan = self._lender.acquire(seconds, may_use_renewal_connection=may_use_renewal_connection)
             try:
@@ -156,6 +157,7 @@ class PooledWrapper(BaseDatabaseWrapper):
             self._loan, self._uses = None, 0
 
     def _attach(self, session: Session | None) -> None:
+        """Takes over a pooled connection. With None, the next statement opens a new one."""
         self.autocommit = True
         self.closed_in_transaction = self.needs_rollback = self.errors_occurred = self.is_lost = False
         if session is not None:
@@ -165,6 +167,7 @@ class PooledWrapper(BaseDatabaseWrapper):
                 self.close()
 
     def _detach(self) -> Session | None:
+        """Gives up the connection and returns it for the pool, or returns None if it cannot be used again."""
         if self.connection is None or self.closed_in_transaction:
             return None
         is_suspect = self.is_lost or self._must_reconnect or not self.autocommit

@@ -21,6 +21,7 @@ SYSTEM = Actor(ActorKind.SYSTEM, "orbit")
 
 
 def command(name: str) -> Actor:
+    """Returns the actor for a management command."""
     return Actor(ActorKind.COMMAND, name)
 
 

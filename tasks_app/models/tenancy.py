@@ -18,6 +18,7 @@ from tasks_app.models.constraints import at_least, bucket_is_whole, check, in_ra
 from tasks_app.states import Policy, RetryPriority
 
 
+# A mixin for the models that have a rate limit on starts.
 class StartRated:
     start_rate_starts: Any
     start_rate_per_ms: Any
@@ -103,6 +104,7 @@ class Namespace(models.Model):
     weekly_limit = models.BigIntegerField(
         null=True, db_comment="maximum usage per requester and ISO week; NULL: no limit"
     )
+    # Ties the namespace to one Django project. After `orbit_release_namespace`, the next project gets it.
     outbox = LongTextField(null=True, db_comment="JSON fingerprint of the Django project's outbox; empty once released")
     created_at = InstantField(db_comment="microseconds since the epoch, UTC")
 
@@ -228,6 +230,7 @@ class Queue(StartRated, Holdable, models.Model):
             is_member("queue_retry_priority_known", "retry_priority", RetryPriority.values),
             check("queue_pause_reason_only_when_paused", Q(paused=True) | Q(pause_reason__isnull=True)),
             check(
+                # A CHECK passes if it is NULL, so a missing limit must be excluded explicitly.
                 "queue_deleted_accepts_nothing",
                 Q(deleted_at__isnull=True) | Q(unfinished=0, max_unfinished=0, max_unfinished__isnull=False),
             ),
@@ -366,6 +369,7 @@ class CountPart(models.Model):
 
 
 def count_sql(connection: BaseDatabaseWrapper, alias: str, key: str, column: str) -> str:
+    """Returns SQL for a count column of the row `alias` plus its parts. `key` is the name of the row's primary key."""
     parts = f"SELECT COALESCE(SUM(part.{column}), 0) FROM orbit_count_part part WHERE part.{key} = {alias}.{key}"
     return f"CAST({alias}.{column} + ({parts}) AS {models.BigIntegerField().cast_db_type(connection)})"
 

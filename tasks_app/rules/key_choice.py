@@ -97,6 +97,7 @@ def share_of(running: int, weight: int) -> int:
 
 
 def running_of(share: int, weight: int) -> int:
+    """The inverse of `share_of`. It rounds up, because `share_of` rounds down."""
     return -(-share * weight // _SHARE_SCALE)
 
 
@@ -105,6 +106,7 @@ def next_turn(clock: int, weight: int) -> int:
 
 
 def take_turn(clock: int, turn: int, weight: int) -> tuple[int, int]:
+    """Serves a key, and returns the new clock and the key's next turn."""
     clock = max(clock, turn)
     return clock, next_turn(clock, weight)
 

@@ -25,5 +25,8 @@ class Patience:
         return max(self._seconds_min, min(_TIMES_THE_AVERAGE * self._average, SECONDS_MAX))
 
     def record(self, seconds: float) -> None:
-        """The duration is capped, so that one long lock wait does not make the next blocked transaction look slow."""
+        """Adds a transaction's duration to the average.
+
+        It is capped, so that one long lock wait does not make the next blocked transaction look slow.
+        """
         self._average += (min(seconds, self.seconds) - self._average) / _SMOOTHING

@@ -52,8 +52,8 @@ class HttpFront:
 
     def __post_init__(self) -> None:
         self._django = get_wsgi_application()
-        self._reruns: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
-        self._delayed: dict[str, dict[OrbitRequest, Response]] = {}
+        self._reruns: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()  # by caller
+        self._delayed: dict[str, dict[OrbitRequest, Response]] = {}  # the rejections that are yet to be sent, by caller
         self._is_api_open = True
 
     def __call__(self, exchange: OrbitRequest) -> None:
@@ -110,6 +110,7 @@ class HttpFront:
         self._admit(exchange, exchange.identify(owner), Kind.HANDSHAKE, partial(exchange.server.upgrade, exchange))
 
     def _admit(self, exchange: OrbitRequest, key: str, kind: Kind, work: Callable[[], None]) -> None:
+        """Runs `work` once the throttle lets the caller proceed, or refuses the request if too many are waiting."""
         if exchange.gone:
             return
         exchange.set_caller(key)
@@ -165,11 +166,12 @@ class HttpFront:
         seconds_min = 0.0
         try:
             while header is not None:
+                # A view asks to wait by adding this header to its response. A *final* rerun may not ask again.
                 wait = parse_wait(header)
                 is_final = await self.long_polls.hold(
                     wait, caller=key, arrived_at=exchange.arrived_at, seconds_min=seconds_min
                 )
-                if is_final is None:  # The request could not be held.
+                if is_final is None:  # The request could not be held, so the last response is sent.
                     break
                 response = await self._rerun(exchange, key, {**wait.document, "final": is_final})
                 header = response.pop_header(long_polling.HEADER)
@@ -180,6 +182,7 @@ class HttpFront:
             self._respond(exchange, key, response)
 
     async def _rerun(self, exchange: OrbitRequest, key: str, wait: dict[str, Any]) -> Response:
+        """Runs the view again after a wait, with a limit on each caller's concurrent reruns."""
         admitted = asyncio.Event()
         self._admit(exchange, key, Kind.LONG_POLL, admitted.set)
         await admitted.wait()
@@ -213,6 +216,7 @@ class HttpFront:
             return
         delayed = self._delayed.setdefault(key, {})
         delayed[exchange] = response
+        # The delay grows with the number of the caller's rejections that are waiting.
         seconds = max(limits.REFUSAL_SECONDS, len(delayed) / server_limits.REFUSALS_PER_SECOND)
         seconds = min(seconds, server_limits.REFUSAL_SECONDS_MAX)
         asyncio.get_running_loop().call_later(seconds, self._respond_delayed, exchange, key)

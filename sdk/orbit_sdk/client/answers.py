@@ -20,11 +20,15 @@ OK_OR_CREATED = (200, 201)
 
 
 def one[T](kind: type[T], member: str, **requested: Any) -> Callable[[Answer], T]:
+    """Return a verifier that reads the response's `member` as an object of the type `kind`."""
     return lambda answer: _checked(answer.member(member, kind), member, _with_task_id(answer, requested))
 
 
 def _with_task_id(answer: Answer, requested: dict[str, Any]) -> dict[str, Any]:
-    """Return `requested` with the task's ID in place of its reference, because the returned objects have the ID."""
+    """Return `requested` with the task's ID in place of its reference, because the returned objects have the ID.
+
+    If a request names a task by its reference, the member `resolved` of the response has both.
+    """
     resolved = answer.member("resolved", dict[str, str] | None)
     if resolved is None:
         return requested
@@ -45,13 +49,16 @@ def any_object(answer: Answer) -> None:
 
 
 def accepted(key: str, **requested: Any) -> Callable[[Answer], Accepted]:
+    """Return a verifier for the response to a submission with the idempotency key `key`."""
+
     def verify(answer: Answer) -> Accepted:
         returned_key = answer.member("idempotency_key", str | None)  # The API declares it optional.
         if returned_key not in (None, key):
             raise UnverifiableResponse("the receipt belongs to another idempotency key")
         receipt: Receipt = answer.member("receipt", Receipt)
         task: Task | None = answer.member("task", Task | None)
-        # A workflow's repeated call gets the original task, so that task need not match the queue that it names now.
+        # Each attempt of a workflow or parent repeats its calls, and gets the tasks that were submitted first. Their
+        # queue may differ from the one that is requested now, so `requested` is not checked.
         required = {} if receipt.deduplicated and repeating_task_of(key) else requested
         if "queue_id" in required:
             _checked(receipt, "receipt", {"queue_id": required["queue_id"]})

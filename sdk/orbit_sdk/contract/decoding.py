@@ -30,7 +30,8 @@ class Malformed(ValueError):
 def decode[T](text: str, declaration: type[T], path: str = "") -> T:
     decoder, info = _prepared(declaration)  # type: ignore[arg-type]
     value: T
-    if r"\u0000" not in text:  # Only `_read` refuses NUL in a string.
+    # msgspec's fast decoder would accept NUL in a string, so a text that may have one goes to `_read`.
+    if r"\u0000" not in text:
         with suppress(ValidationError):
             value = decoder.decode(text)
             return value
@@ -48,6 +49,7 @@ def _prepared(declaration: type) -> tuple[json.Decoder[Any], inspect.Type]:
 
 
 def _read(raw: Raw, annotated: inspect.Type, path: str) -> Any:
+    """Decode one value as its declared type, or raise Malformed with the path of the faulty field."""
     info, extra, is_nullable = unwrapped(annotated)
     if isinstance(info, inspect.RawType):
         return raw
@@ -81,6 +83,7 @@ def _as[T](kind: type[T], raw: Raw, path: str, reason: str) -> T:
 
 
 def _variant(raw: Raw, union: inspect.UnionType, path: str) -> inspect.StructType:
+    """Return the member of a union of declarations that the object's tag field names."""
     variants = {member.tag: member for member in union.types if isinstance(member, inspect.StructType)}
     tag_field = next(iter(variants.values())).tag_field or ""
     tag = _as(dict[str, Raw], raw, path, "must be an object").get(tag_field)

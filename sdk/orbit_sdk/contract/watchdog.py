@@ -29,7 +29,10 @@ class Request:
 
 
 class Watchdog:
-    """Call `watch` before each call of a driver, and `forget` after it. `report` gets the number of cut requests."""
+    """Call `watch` before each call of a driver, and `forget` after it.
+
+    Its thread checks the requests at least every `seconds`. `report` gets the number of requests that a check has cut.
+    """
 
     def __init__(self, thread_name: str, seconds: float, report: Callable[[int], None] | None = None) -> None:
         self._thread_name, self._seconds, self._report = thread_name, seconds, report
@@ -44,7 +47,7 @@ class Watchdog:
         self._is_running = False
 
     def watch(self, request: Request) -> None:
-        """A request without a time limit can be watched only on Linux."""
+        """Start to watch a request. One without a time limit can be watched only on Linux."""
         if request.descriptor is None or (request.seconds_max is None and sys.platform != "linux"):
             return
         request.due_at = time.monotonic() + (request.seconds_max or self._seconds)

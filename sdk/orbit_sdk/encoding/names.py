@@ -20,6 +20,7 @@ from orbit_sdk.errors import ConfigError
 _ID = re.compile(r"[0-9a-f]{32}", re.ASCII)
 _REVISION = re.compile(r"[1-9]\d{0,19}", re.ASCII)
 
+# The members of the payload of a Django task that went through the outbox. It may also have `typed`.
 _OUTBOX_CALL_MEMBERS = {"id", "args", "kwargs", "priority"}
 
 
@@ -67,6 +68,7 @@ def checked_duration(shortest: timedelta, longest: timedelta, value: object, nam
 
 
 def string_or_function(check: Callable[[Any, str], str], value: Any, name: str) -> Any:
+    """Check an option that is either a string, which must pass `check`, or a function that returns one."""
     if inspect.iscoroutinefunction(value):
         raise ConfigError(f"{name} cannot be an async function")
     return value if callable(value) else check(value, name)

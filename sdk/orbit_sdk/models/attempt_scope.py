@@ -24,7 +24,8 @@ class Scope(NamedTuple):
     restore_token: str | None = None
     # Gets each connection and SQL statement of atomic work, to find writes that would escape its transaction.
     write_guard: Callable[[Any, str], None] | None = None
-    # In atomic work, keeps a child's key and submission until the commit. It returns None if the work has ended.
+    # In atomic work, takes a child task's key and submission, and keeps them until the commit. It returns None if the
+    # work has ended.
     defer_child: Callable[[str, Any], Any] | None = None
     mask: Callable[[str], str] | None = None  # removes the arguments of a sensitive task from a text
     workflow_caller: Any = None  # derives the keys of a workflow's calls
@@ -40,9 +41,10 @@ def current() -> Scope:
 
 
 def begin(fencing_token: str, origin: str | None) -> None:
-    """Reset the scope, because a new attempt's context may be a copy of another attempt's.
+    """Give a new attempt an empty scope, with a restore token if the attempt follows a recovery.
 
-    `origin` identifies the task across restores, as `<digest>:<time of acceptance in seconds>`.
+    The reset is needed because its context may be a copy of another attempt's. `origin` identifies the task across
+    restores, as `<digest>:<time of acceptance in seconds>`.
     """
     _scope.set(_EMPTY)
     follows_recovery = len(fencing_token) == _RAISED_TOKEN_DIGITS
@@ -83,7 +85,8 @@ def _follow_into_thread_pools() -> None:
             return original(pool, function, *args, **kwargs)
         if not isinstance(pool, pickling_pool):
             function = entered(scope)(function)
-            if scope.activate_tenant is not None:  # It runs outside the scope, because it may use a pool itself.
+            # The activation runs outside the scope. Inside, a pool that it uses would activate the tenant again.
+            if scope.activate_tenant is not None:
                 function = partial(_call_inside, scope.activate_tenant, function)
         with entered(_EMPTY):  # A thread that the pool starts here also serves other attempts.
             return original(pool, function, *args, **kwargs)

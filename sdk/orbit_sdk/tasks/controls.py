@@ -56,6 +56,7 @@ class Control(Protocol):
     def refusals(self) -> list[Refusal]: ...
 
 
+# The public methods of a result or handle. They check their arguments, and leave the work to its `Control`.
 class Controls:
     __slots__ = ()
 
@@ -139,6 +140,7 @@ class DirectControl:
         return task
 
     def _cancel_alone(self, reason: str | None) -> Task:
+        """Cancel the task without its descendants. That request needs the current revision."""
         while True:
             task = self._client.get_task(self._task_id)
             with suppress(RevisionConflict):

@@ -103,6 +103,7 @@ class TaskOptions:
 
     @classmethod
     def of(cls, given: Mapping[str, Any], *, other_names: Iterable[str] = ()) -> Self:
+        """Check a definition's options. An error also lists `other_names`, the options that the caller handles."""
         refuse_unknown(given, [*other_names, *NAMES])
         return cls(**given)
 
@@ -145,6 +146,7 @@ class TaskOptions:
         return RetryPolicy.safe() if self.steps or self.atomic else None
 
     def check_for(self, function: Callable[..., Any], *, takes_context: bool) -> None:
+        """Raise ConfigError if the options conflict with each other or with the task's function."""
         if self.retry_on is not None and self.retry_policy is None:
             raise ConfigError("retry_on needs retry: without it, the task is never retried")
         if self.step_retry is not None and not self.steps:
@@ -198,6 +200,7 @@ class TaskOptions:
             self.load_reconcile(function, takes_context=takes_context)
 
     def _refuse_unreachable_reconcile(self) -> None:
+        """Raise ConfigError if `reconcile` would never be called, because a crash leads to a retry instead."""
         if self.reconcile is None:
             return
         policy = self.retry_policy
@@ -290,6 +293,7 @@ class TaskOptions:
         return self.unique is True or bool(self.key_functions)
 
     def keys_that_need_arguments(self, parameters: Parameters) -> list[str]:
+        """Return the options whose key functions cannot be called for a call without arguments."""
         call = self._call(args=(), kwargs={}, parameters=parameters)
         return [name for name, function in self.key_functions if call.arguments_for(function) is None]
 
@@ -405,7 +409,7 @@ def _function_or_path(value: object, name: str) -> object:
 
 
 def _plain_function(value: object, name: str) -> Callable[..., object]:
-    # Testing the class accepts a plain function that has an attribute such as `enqueue`.
+    # The class is tested instead of the value, because a plain function may have an attribute such as `enqueue`.
     if _is_task(type(value)):
         raise ConfigError(f"{name} must be a plain function, not a task: remove the task decorator from that function")
     if not callable(value) or inspect.isclass(value):

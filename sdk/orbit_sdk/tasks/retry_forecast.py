@@ -21,6 +21,7 @@ def will_be_retried(ctx: Context, report: Report, *, has_reconcile: bool = False
     if task.retry.get("mode") == RetryMode.ON_REQUEST:
         may_repeat = report.outcome == "FAILED" and (report.retry_requested or state.retry_requested)
     else:
+        # With a reconcile function, the failure makes the task UNKNOWN instead.
         may_repeat = task.retry.get("mode") == RetryMode.SAFE and not has_reconcile
     if not may_repeat or task.cancel_requested or ctx.attempt >= task.max_attempts:
         return False
@@ -34,6 +35,7 @@ def will_be_retried(ctx: Context, report: Report, *, has_reconcile: bool = False
 
 
 def _backoff_ms(client: OrbitClient, task: Task, ctx: Context) -> float:
+    """Compute the delay that Orbit will choose before the next attempt. Attempts that waited are not failures."""
     attempts = TaskReader(client).attempts(task.task_id) if ctx.attempt > 1 else []
     failures = ctx.attempt - sum(attempt.state == "WAITING" for attempt in attempts)
     retry = task.retry

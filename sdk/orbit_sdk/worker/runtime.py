@@ -72,7 +72,7 @@ class Runtime:
         self._handlers = handlers
         self._settings = settings
         self._was_connected = False
-        self._rest: asyncio.Event | None = None
+        self._rest: asyncio.Event | None = None  # exists during the long pause of an idle tick, which setting it ends
         self._events = EventQueue(log)
         self.log_event = self._events.emit
         self._pulse = Pulse(on_beat)
@@ -144,7 +144,8 @@ class Runtime:
                 await self._link.run()
                 await self.shutdown.wait_for_observers()
             if self.protocol.draining:
-                # Only this process's exit stops the handlers that outlasted the drain, so another process reports them.
+                # Handlers that have outlasted the drain stop only when this process exits. So a helper process reports
+                # them to the server after the exit.
                 process_exit.report_afterwards(self.protocol, self._connector.credentials)
         finally:
             ticker.cancel()
@@ -164,6 +165,7 @@ class Runtime:
         return len(unfinished)
 
     async def _prepare(self) -> None:
+        """Wait for the child processes to start, and then call `before_connecting`. A drain ends the wait."""
         starting = self._pools.prepare()
         while not all(process.done() for process in starting):
             if self.protocol.draining:
@@ -200,6 +202,7 @@ class Runtime:
         self.intake.announce(profile)
 
     def wake(self) -> None:
+        """End an idle tick's pause early."""
         if self._rest is not None:
             self._rest.set()
 
@@ -264,6 +267,7 @@ class Runtime:
         self._blockages.report_stall()  # First, so that the log can still name the handler that caused a stall.
         self._inbox.forward_updates()
         self._attempts.report_ended()
+        # The slots of children that are still starting get no task yet.
         self.protocol.slots.unready = sum(pool.unready for pool in self._pools)
         self.shutdown.check_limits()  # Begin to drain at `--max-tasks` or `--max-memory`, before slots are refilled.
         self._link.wake_writer()

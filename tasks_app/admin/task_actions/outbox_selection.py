@@ -35,6 +35,7 @@ def has_filters(request: HttpRequest) -> bool:
 
 
 def covers_outboxes(request: HttpRequest) -> bool:
+    """Whether a standing cancel can check all of the list's filters."""
     return _filters(request).keys() <= _ARRIVAL_FILTERS
 
 

@@ -115,7 +115,7 @@ class ResolveStepForm(ReasonForm):
     is_dangerous=True,
 )
 def _resolve(operator: Operator, task: Task, data: FormData) -> Outcome:
-    """The action "decide" resolves a step, and "reconcile" a task."""
+    """Records the decision: about an open step for the action "decide", or about the task for "reconcile"."""
     decision = Decision(data["decision"])
     step = open_step(task) if decision is Decision.CONTINUE else None
     verdict = Verdict(decision, data["reason"], result=data["result"], step=step)
@@ -170,6 +170,10 @@ def _correct_step(operator: Operator, task: Task, data: FormData) -> Outcome:
 
 
 def example_result(task: Task, name: str) -> str | None:
+    """Returns a recent result of this step in a task with the same handler, or None.
+
+    Only the latest `EXAMPLE_STEPS_MAX` steps of all tasks are searched.
+    """
     latest = Step.objects.order_by("-step_id").values_list("task_id", "name", "state", "decided_by")[:EXAMPLE_STEPS_MAX]
     task_ids = [
         task_id
@@ -185,6 +189,7 @@ def example_result(task: Task, name: str) -> str | None:
 
 
 def check_step_result(task: Task, name: str, result: str | None) -> None:
+    """Raises ValidationError if the result is missing or has another JSON type than the example. Null always fits."""
     example = example_result(task, name)
     if example is None or "null" in (example, result):
         return

@@ -49,6 +49,8 @@ class ExportForm(forms.Form):
 
 
 class TaskExport(OrbitModelAdmin):
+    """The part of `TaskAdmin` that serves the export page."""
+
     def routes(self) -> list[Route]:
         return [*super().routes(), ("export/", self.export_view, "tasks_app_task_export")]
 
@@ -115,5 +117,6 @@ def _rows(batches: Iterable[list[dict[str, Any]]]) -> Iterator[export.Row]:
 
 
 def _by_pk(model: Any, tasks: list[dict[str, Any]], foreign_key: str, *columns: str) -> dict[Any, list[Any]]:
+    """Returns `columns` of the rows that the tasks refer to through `foreign_key`, by primary key."""
     rows = model.objects.filter(pk__in={task[foreign_key] for task in tasks} - {None})
     return {pk: values for pk, *values in rows.values_list("pk", *columns)}

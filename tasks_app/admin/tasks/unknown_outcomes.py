@@ -59,8 +59,10 @@ _LOSSES: Final[dict[str | None, _LossText]] = {
 
 
 class _Group(NamedTuple):
+    """The tasks of one incident that have the same handler."""
+
     handler: str
-    query: str
+    query: str  # the query string of the task list that shows them
     error_codes: list[str]
     tasks: int
     open_steps: int
@@ -125,6 +127,7 @@ def _cards(request: HttpRequest, on_page: Sequence[Incident]) -> list[dict[str, 
 
 
 def _heading(incident: Incident) -> Promise:
+    """Names the reported kind of loss if all tasks share it, and otherwise the incident's general cause."""
     code, *others = {task.loss_code for task in incident.tasks}
     return _LOSSES[code].heading if code in _LOSSES and not others else _CAUSES[incident.cause]
 
@@ -142,11 +145,15 @@ def _group(incident: Incident, handler: str, tasks: Sequence[UnknownTask], runni
 
 
 def _query(incident: Incident, **filters: str) -> str:
+    """Returns the query string that filters the task list to the incident's UNKNOWN tasks."""
     return urlencode({"attention": "UNKNOWN", "incident": incident.incident_id, **filters})
 
 
 def list_details(rows: Sequence[Task]) -> dict[str, str]:
-    """Returns the task list's note for each UNKNOWN task. Later notes override earlier ones."""
+    """Returns the task list's note for UNKNOWN tasks, by task ID.
+
+    "Resolving automatically" takes precedence over "Still running", and that over a lost worker.
+    """
     unknown = [task for task in rows if task.state == TaskState.UNKNOWN]
     if not unknown:
         return {}
@@ -170,7 +177,8 @@ class IncidentFilter(NameFilter):
         return bool(self.value())  # Only links set this filter, so it is hidden while it has no value.
 
     def condition(self, request: HttpRequest, name: str) -> Q:
-        # `HandlerFilter`, which strips its value, is applied early, or other handlers' tasks could use up the limit.
+        # The handler's filter is applied here too, or the tasks of other handlers could use up `FILTERED_TASKS_MAX`.
+        # `HandlerFilter` strips its value, so the stripped name matches as well.
         handler = request.GET.get(HandlerFilter.parameter_name)
         matching = (
             task.task_id

@@ -60,7 +60,7 @@ _CANCEL: Final = response_object(
     pending=described(one_of(["DEFERRED", "UNFINISHED"]), "Present if the cancel has to be sent again."),
 )
 _ANSWER: Final = response_object(
-    Answer._fields[1:],
+    Answer._fields[1:],  # the optional members: all except `status`
     status=one_of([status.value for status in Status]),
     task_id=ref("Id"),
     code=STRING,
@@ -93,8 +93,9 @@ class OutboxDeliver(TaskEndpoint):
     def post(self, request: Request) -> HttpResponse:
         with self.batch_budget() as is_over:
             answers = Delivery(self.principal, self.actor, self.document, is_over, self._current_principal).answers()
+        # The principal may come from a cache, and its credential may have been revoked since. If no row succeeded, it
+        # is read again. A revoked credential must fail the request, or the relay would take the refusals as final.
         if self._principal_is_cached and not any(answer.status == Status.DONE for answer in answers):
-            # A revoked credential must fail the request, or the relay would take the rows' refusals as final.
             self.authorize()
         members = [{name: value for name, value in answer._asdict().items() if value} for answer in answers]
         return self.respond({"answers": members})

@@ -1,7 +1,7 @@
 """The views that workers poll: for waiting work, endings to follow up, alerts to send and the last recovery.
 
 A worker *postpones* a task that it cannot start yet, for example to keep a rate limit, and may later ask Orbit to
-*advance* it. These requests list a worker's queues and handlers as its `hello` does, so they have the same limits.
+*advance* it. The lists of queues and handlers in these requests are limited as in a worker's `hello` message.
 
 A watch request lists the recorded endings until a worker *confirms* that it has handled them. The routes under
 `/v1/failures` do the same for the kind FAILURE, where an ending's ID is that of its task.
@@ -89,7 +89,7 @@ class DueWorkRequest(Message):
     worker_name: Name
     queue_ids: _QueueIds
     handlers: Annotated[list[HandlerVersion], count(0, limits.HELLO_HANDLERS_MAX)]
-    resource_keys: bool = True
+    resource_keys: bool = True  # whether the worker accepts tasks with a resource key
 
 
 class AdvanceRequest(Message):
@@ -159,8 +159,8 @@ class ReadyHandlers(Endpoint):
 
 class EndingWatch(Message):
     kind: Annotated[str, choice(EndingKind)]
-    handlers: Omittable[_Handlers] = None
-    skipped_handlers: Omittable[_Handlers] = None  # only for the kind CELERY
+    handlers: Omittable[_Handlers] = None  # those whose endings to list; not for the kind CELERY
+    skipped_handlers: Omittable[_Handlers] = None  # for the kind CELERY, which lists the endings of all others
     # Only later endings are listed, so that a worker can get past those that it cannot handle yet.
     after: Omittable[Id] = None
 

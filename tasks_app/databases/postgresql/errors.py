@@ -60,6 +60,7 @@ def sqlstate(error: BaseException) -> str | None:
 
 
 def ends_connection(state: str | None) -> bool:
+    """Whether the connection is gone, or must be dropped because its server no longer accepts writes."""
     return state is not None and (state in WRITES_REFUSED_STATES or state.startswith(_DISCONNECTED_STATES))
 
 

@@ -65,7 +65,10 @@ class _Sent(NamedTuple):
 
 
 def claim(channel: Channel, find: Callable[[], Sequence[Problem]]) -> Claim | None:
-    """Claims an alert for one due problem, or for all if separate alerts would exceed the rate limit."""
+    """Claims an alert if the channel is free and `find` returns a problem that is due.
+
+    The alert covers one due problem, or all of them if separate alerts would exceed the rate limit.
+    """
     lease = _lease_of(channel)
     row, now_us = lease.row, database_now_us()
     refilled_at = max(now_us, from_datetime(row.refilled_at))
@@ -100,7 +103,10 @@ def _record_empty_search(lease: RowLease[AlertChannel], sent: dict[str, _Sent], 
 
 
 def _next_problem(row: AlertChannel, due: Sequence[Problem]) -> Problem:
-    """Chooses the first problem. After an unconfirmed alert it takes the next, in case that text is always refused."""
+    """Chooses the first due problem, or the one after a problem whose alert was not confirmed.
+
+    Otherwise an alert whose text is always refused would block the others.
+    """
     sent, claimed = json.loads(row.sent), json.loads(row.claimed or _NOTHING_SENT)
     for index, problem in enumerate(due):
         claimed_at = _Sent(*claimed.get(problem.key, ())).at
@@ -111,7 +117,7 @@ def _next_problem(row: AlertChannel, due: Sequence[Problem]) -> Problem:
 
 
 def confirm(channel: Channel, claim_id: str) -> None:
-    """Does nothing if the alert was confirmed before, or has been claimed again."""
+    """Records that the alert was sent. Does nothing if it was confirmed before, or has been claimed again."""
 
     def write(tx: Tx) -> None:
         ours = AlertChannel.objects.filter(pk=channel.channel_id, claim_id=claim_id)
@@ -141,7 +147,10 @@ def _lease_of(channel: Channel) -> RowLease[AlertChannel]:
 
 
 def _still_relevant(stored: str, problems: Sequence[Problem], repeat_before: int) -> dict[str, _Sent]:
-    """Parses `sent`. An ended problem keeps only the time of a recent alert, to delay the next if it returns."""
+    """Parses the column `sent`, and drops the problems that have ended.
+
+    If an ended problem had an alert after `repeat_before`, that time is kept, to delay the next alert if it returns.
+    """
     current = {problem.key for problem in problems}
     return {
         key: _Sent(newest_item_at if key in current else 0, at)
@@ -151,12 +160,16 @@ def _still_relevant(stored: str, problems: Sequence[Problem], repeat_before: int
 
 
 def _is_due(problem: Problem, sent: _Sent, now_us: int, repeat_before: int) -> bool:
+    """Whether the problem has an item that no alert has covered, and its last alert is old enough.
+
+    An item counts only after `gather_us`, so that one alert can cover the items that follow it too.
+    """
     has_news = any(sent.newest_item_at < at <= now_us - problem.gather_us for at in problem.times)
     return has_news and sent.at <= repeat_before
 
 
 def claim_for_worker(principal: Principal, kind: str, latest_at: int | None) -> tuple[str, Summary] | None:
-    """`latest_at` is the time of the worker's latest refusal."""
+    """Returns the ID and text of a claimed alert, if any. `latest_at` is the time of the worker's latest refusal."""
     if kind not in WORKER_KINDS:
         raise InvalidArgument.field("kind", f"must be one of {', '.join(WORKER_KINDS)}")
     has_time, needs_time = latest_at is not None, kind == Kind.REFUSALS

@@ -58,6 +58,8 @@ def run_now(principal: Principal, task_id: str, *, revision: int, reason: str | 
 def run_many_now(
     principal: Principal, revisions: Mapping[str, int], *, reason: str | None, actor: Actor
 ) -> dict[str, OrbitError | None]:
+    """Makes the tasks due, and returns for each the error that refused it, or None."""
+
     def run(tx: Tx) -> dict[str, OrbitError | None]:
         refusals: dict[str, OrbitError | None] = dict.fromkeys(revisions)
         ledger = Ledger(tx)
@@ -82,7 +84,8 @@ def _make_due(ledger: Ledger, row: rows.TaskRow, revision: int, reason: str | No
     rows.require_revision(row, revision)  # A task that has failed again keeps its new backoff.
     if row.state is not TaskState.SCHEDULED or row.available_at <= now_us:
         return
-    # A workflow's wait cannot be cut short. If its end has passed, the task is only postponed or throttled.
+    # A workflow's wait cannot be cut short. If its end has already passed, a worker or Orbit is holding the task back,
+    # and that cannot be overridden either.
     wait = waits.current(row) if row.attempts else None
     if wait is not None:
         is_already_due = wait.until is not None and from_datetime(wait.until) <= now_us
@@ -98,20 +101,21 @@ class Criteria:
     handler: str | None
     fairness_key: str | None
     error_code: str | None
-    delayed: bool
+    delayed: bool  # whether to include delayed tasks, besides those that wait for a retry
     tag: str | None = None
 
 
 def select_page(
     principal: Principal, criteria: Criteria, *, as_of: int, after: str | None
 ) -> tuple[dict[str, int], str | None]:
+    """Returns the revisions of the next matches that are unchanged since `as_of`, and where to continue."""
     wanted = TaskFilter(
         queue_id=criteria.queue_id,
         states=[TaskState.SCHEDULED],
         handler=criteria.handler,
         fairness_key=criteria.fairness_key,
         tag=criteria.tag,
-        created_to=as_of + 1,
+        created_to=as_of + 1,  # The bound is exclusive.
     )
     has_wanted_wait = "(t.lane = %s OR t.attempts = 0)" if criteria.delayed else "t.lane = %s"
     conditions: list[Query] = [
@@ -160,7 +164,10 @@ def advance_postponed(
 
 
 def _first_postponed(tx: Tx, queue_id: str, handler_ref: int, *, limit: int) -> list[_Postponed]:
-    """Recognizes postponed tasks by an `orbit_wait.until` that has passed, which is when they were originally due."""
+    """Returns the handler's first postponed tasks in the queue.
+
+    Such a task is still SCHEDULED although `orbit_wait.until`, the time at which it was originally due, has passed.
+    """
     task_rows = tx.rows(
         f"SELECT t.available_at, t.task_id, t.attempts FROM orbit_task t{tx.dialect.force_index('task_to_claim')}"
         " WHERE t.queue_id = %s AND t.state = 'SCHEDULED' AND t.lane = %s AND t.handler_ref = %s"
@@ -175,6 +182,7 @@ def _reschedule(tx: Tx, due_times: dict[_Postponed, int]) -> int:
     ledger = Ledger(tx)
     moved = 0
     for row in rows.lock(tx, [task.task_id for task in due_times], skip_locked=True).values():
+        # The lookup fails if the task has been moved or has run since it was read.
         due_at = due_times.get(_Postponed(row.available_at, row.task_id, row.attempts))
         if due_at is not None and row.state is TaskState.SCHEDULED:
             ledger.note(row, changes={"available_at": due_at})

@@ -29,6 +29,7 @@ from tasks_app.states import Lane
 OPEN: Final = 0
 CLOSED: Final = 253_402_214_400_000_000  # the year 9999: until a task of the key ends or its settings change
 
+# The columns of a new row in `orbit_fairness_key`.
 _COLUMNS = ("queue_id", "fairness_key", "weight", "paused", "tokens", "tokens_at", "expires_at")
 
 
@@ -102,7 +103,7 @@ def refresh(tx: Tx, queue_id: str, keys: Collection[str]) -> None:
 
 
 def _queries(tx: Tx, changes: KeyChanges, queue_ids: Collection[str], *, lock: bool) -> list[Query]:
-    """The queues come first, so that the rest is read after the locks."""
+    """Returns the reads for `_statements_from`. The queues come first, so that the rest is read after the locks."""
     queries: list[Query] = [
         (
             f"SELECT q.queue_id, q.has_fairness_keys, q.key_clock, q.keyless_turn, {key_gates.DEFAULT_COLUMNS}"
@@ -180,6 +181,7 @@ def by_key_index(tx: Tx) -> str:
 
 
 def has_tasks_sql(tx: Tx) -> str:
+    """Returns a subquery that finds a task in the group of the backlog row `b`."""
     return (
         f"SELECT 1 FROM orbit_task t{tx.dialect.force_index('task_of_fairness_key')}"
         " WHERE t.queue_id = b.queue_id AND t.state = 'READY' AND t.fairness_key = b.fairness_key AND t.lane = b.lane"
@@ -204,6 +206,7 @@ def _rows_by_key(rows: Sequence[Sequence[Any]]) -> dict[str, list[_Row]]:
 
 
 def _statements_for_queue(tx: Tx, queue_id: str, changes: QueueChanges, snapshot: _Snapshot) -> list[Query]:
+    """Returns the statements that update one queue's backlog rows, budgets and round robin."""
     now_us = tx.now_us
     gates = {key: _admit(gate, changes.keys[key], now_us) for key, gate in snapshot.gates.items()}
     queue, positions = _advance_round_robin(changes, snapshot, now_us)
@@ -254,6 +257,7 @@ def _admit(gate: KeyGate, change: KeyChange, now_us: int) -> KeyGate:
 
 
 def _advance_round_robin(changes: QueueChanges, snapshot: _Snapshot, now_us: int) -> tuple[_Queue, dict[Key, Position]]:
+    """Applies the turns that claims have used, and returns the queue's new clock and each key's position."""
     queue = snapshot.queue
     positions: dict[Key, Position] = {None: Position(queue.keyless_turn, turn_at=0, weight=1)}
     for number, (key, gate) in enumerate(snapshot.gates.items()):
@@ -314,7 +318,7 @@ def _token_statements(tx: Tx, queue_id: str, budgets: Mapping[str, StartBudget])
 
 
 def tokens_of(budget: StartBudget, now_us: int) -> int:
-    """Rounds down, so as not to exceed the rate."""
+    """Converts a budget's level for the column `tokens`. It rounds down, so as not to exceed the rate."""
     return budget.level_now(now_us) * TOKENS_PER_START // budget.per_us
 
 
@@ -323,6 +327,7 @@ def full_at(budget: StartBudget, now_us: int) -> int:
 
 
 def recheck_resource_waiters(tx: Tx, resource_ref: int) -> None:
+    """Rechecks a resource key, and adds backlog rows for the tasks that this makes claimable."""
     changes = KeyChanges()
     now_claimable = resource_keys.recheck(tx, resource_ref)
     changes.note_opened(now_claimable)

@@ -40,13 +40,14 @@ _REASON: Final = "The handler is not atomic, so there is no completion record to
 class Question:
     call: Call
     kind: InquiryKind
-    about: Offer
+    about: Offer  # the task, in the form in which workers receive tasks
     attempt_id: str | None
     step: str | None  # the open step, if any
     step_call: str | None  # JSON text that the worker stored when that step began, for its reconcile function
 
 
 def take(respondent: Respondent) -> Question | None:
+    """Leases the longest overdue inquiry that the respondent can answer, and returns it as a question."""
     answerable = Q()
     for kind in InquiryKind:
         handler_refs = [ref for ref in respondent.handlers if respondent.supports(ref, kind)]
@@ -80,7 +81,10 @@ def _due(tx: Tx) -> QuerySet[Inquiry]:
 
 
 def close_if_decided(tx: Tx, inquiry: Inquiry) -> bool:
-    """Closes an inquiry whose task was reconciled by a server of a release without inquiries."""
+    """Closes an inquiry whose task has been resolved since it was opened, and returns whether it did.
+
+    A server of a release without inquiries leaves the inquiry open when it reconciles the task.
+    """
     # A cancel request changes `updated_at` too, but does not decide the outcome.
     is_untouched_or_canceled = Q(updated_at__lte=inquiry.opened_at) | Q(cancel_requested_at__isnull=False)
     unchanged = Task.objects.filter(is_untouched_or_canceled, pk=inquiry.pk, state=TaskState.UNKNOWN)
@@ -91,7 +95,10 @@ def close_if_decided(tx: Tx, inquiry: Inquiry) -> bool:
 
 
 def _lease(inquiry: Inquiry, respondent: Respondent, now: datetime) -> None:
-    """Sets when the inquiry is due again. A RESTORED one first takes the kind and delay that the worker declares."""
+    """Records that the inquiry is being asked now, and when to ask again if no answer arrives.
+
+    The real kind of a RESTORED inquiry, and the handler's `reconcile_after`, are unknown until a worker declares them.
+    """
     declared = respondent.handlers[inquiry.handler_ref]
     if inquiry.kind == InquiryKind.RESTORED and declared.kind is not None:
         inquiry.kind, inquiry.after_ms = declared.kind.value, declared.reconcile_after_ms or 0
@@ -154,5 +161,6 @@ def _close(tx: Tx, *, task_id: str) -> None:
         Inquiry.objects.filter(pk=task_id).update(due_at=None, asked_at=tx.now_us)
     else:
         ending = TaskState(inquiry.ending)
-        decision = Decision.FAILED if ending is TaskState.FAILED else Decision.RETRY  # `ending` overrides RETRY.
+        # No decision cancels a task or lets it expire. RETRY with an `ending` gives it that state, and no retry.
+        decision = Decision.FAILED if ending is TaskState.FAILED else Decision.RETRY
         decide(tx, row, Verdict(decision, _REASON, source=Source.INQUIRY, ending=ending), SYSTEM)

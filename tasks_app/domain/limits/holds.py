@@ -25,7 +25,10 @@ class Holds:
         return bool(self._until)
 
     def add(self, snooze: Snooze, queue_id: str, fairness_key: str | None, now_us: int) -> None:
-        """A task's hold applies even if that task ends, because others may meet the same limit."""
+        """Adds the hold that a snooze asks for, if any.
+
+        It applies even if the snoozing task ends, because other tasks may meet the same limit.
+        """
         is_for_key = snooze.hold is Hold.FAIRNESS_KEY and fairness_key is not None
         if is_for_key or snooze.hold is Hold.QUEUE:
             held = queue_id, fairness_key if is_for_key else None
@@ -36,7 +39,7 @@ class Holds:
         return (queue_id, None) in self._until or (queue_id, key) in self._until
 
     def write(self, tx: Tx, *, lock: Collection[str]) -> None:
-        """`lock` names all queues that the transaction updates."""
+        """Writes the holds, after locking `lock`, which must name all queues that the transaction updates."""
         lock_queue_rows(tx, lock)
         statements: list[Query] = []
         for (queue_id, key), until in self._until.items():

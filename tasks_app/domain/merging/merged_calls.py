@@ -27,7 +27,9 @@ MERGE_ID_SQL: Final = "(SELECT m.merge_id FROM orbit_merged_call m WHERE m.call_
 
 
 class MergingCall(NamedTuple):
-    earlier_task_id: str
+    """A new call that shares its work with an earlier task."""
+
+    earlier_task_id: str  # the task that it joins or replaces
     task_id: str  # the task that does the work from now on
     call_id: str  # the ID of the call's own task, or its reference if it has created none
     tags: Sequence[str]
@@ -60,8 +62,8 @@ def record(tx: Tx, namespace_id: str, calls: Sequence[MergingCall]) -> None:
     tags_by_task = {task_id: decode_tags(tags) for task_id, tags, _ in earlier_tasks}
     merge_by_task = {task_id: merge_id for task_id, _, merge_id in earlier_tasks if merge_id is not None}
     stored_merges = set(merge_by_task.values())
-    newest: dict[str, str] = {}
-    members: list[tuple[str, str, Sequence[str]]] = []
+    newest: dict[str, str] = {}  # by merge, the task that does its work from now on
+    members: list[tuple[str, str, Sequence[str]]] = []  # (merge ID, call ID, tags)
     for earlier_id, task_id, call_id, tags in calls:
         if earlier_id not in merge_by_task:  # A new merge gets its first task's ID.
             merge_by_task[earlier_id] = newest[earlier_id] = earlier_id
@@ -102,9 +104,10 @@ def merge_ids(task_ids: Collection[str]) -> dict[str, str]:
 
 
 def withdraw(merge_id: str, task_id: str, calls: Calls) -> bool:
-    """Withdraws the calls. Returns False, and changes nothing, if the task must be canceled outright."""
+    """Withdraws the calls from the task's merge. Returns False, and changes nothing, if they mean the task itself."""
     of_merge = MergedCall.objects.filter(merge_id=merge_id)
     call_ids = set(of_merge.filter(call_id__in=calls.references).values_list("call_id", flat=True)) - {task_id}
+    # A reference means the task itself if it is that of the task's creator, or of no call in this merge.
     if call_ids != set(calls.references):
         return False
     if calls.own_call:

@@ -40,9 +40,9 @@ from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.states import Action
 
 PLANS_PER_PASS: Final = 50
-TURN_SECONDS: Final = 0.1  # how long a pass, or one plan, fires before others get a turn
+TURN_SECONDS: Final = 0.1  # how long `fire_due`, or one plan in it, may keep firing before others get a turn
 MISSED_ROWS_MAX: Final = 1000  # missed firings that get a row each, per pass; all are counted
-_TRIES_MAX: Final = 5
+_TRIES_MAX: Final = 5  # of a trigger whose plan keeps changing its version
 _failing: FailureBackoff[str] = FailureBackoff("plan")
 
 
@@ -190,8 +190,8 @@ def _fire(plan: _DuePlan, *, seconds: float) -> None:
     timing = plan.definition.timing()
     due_times = due(timing, anchor=plan.activated_at, next_fire_at=plan.next_fire_at, now_us=plan.now_us)
     principal = operator_of(plan.namespace_id)
-    # A deferred time could count as a misfire and be dropped. CATCH_UP fires the newest `catch_up_limit` misfires, so
-    # that many can safely be deferred.
+    # A time that is left for the next call becomes late, and the `misfire` rule may then drop it. Only CATCH_UP still
+    # fires the newest `catch_up_limit` late times, so only that many can wait.
     deferrable = timing.catch_up_limit if timing.misfire is Misfire.CATCH_UP else 0
     end = time.monotonic() + seconds
     is_only_one = len(due_times.fire) == 1 and not due_times.missed
@@ -214,9 +214,9 @@ def _fire(plan: _DuePlan, *, seconds: float) -> None:
 
 
 def _fire_one(principal: Principal, plan: _DuePlan, at: int, *, then: Due | None) -> TaskView | _NotFired | None:
-    """Returns None if the task already existed.
+    """Submits the task for one fire time. Returns the task, or why it was not fired, or None if it already existed.
 
-    `then` is given if this is the plan's only due time, and the task's transaction then also advances the plan.
+    `then` is given if this is the plan's only due time. The task's transaction then also stores the next fire time.
     """
     request = plan.definition.task
     submission = Submission(
@@ -248,6 +248,7 @@ def _fire_one(principal: Principal, plan: _DuePlan, at: int, *, then: Due | None
 
 
 def _record_fired(tx: Tx, plan: _DuePlan, at: int, task: TaskView, then: Due | None) -> None:
+    """Records a firing in the transaction that inserts its task, or raises if the task must not be created."""
     version, next_fire_at = _lock(tx, plan.plan_id)
     is_still_due = next_fire_at is not None and next_fire_at <= at
     if version != plan.version or not is_still_due:
@@ -260,7 +261,7 @@ def _record_fired(tx: Tx, plan: _DuePlan, at: int, task: TaskView, then: Due | N
 
 
 def _lock(tx: Tx, plan_id: str) -> tuple[int | None, int | None]:
-    """This uses raw SQL, because it runs for every firing."""
+    """Locks the plan, and returns its active version and next fire time. It uses raw SQL, as every firing runs it."""
     sql = f"SELECT active_version, next_fire_at FROM orbit_plan WHERE plan_id = %s{tx.dialect.for_update()}"
     return tx.row(sql, [plan_id]) or (None, None)
 
@@ -274,6 +275,7 @@ def _insert_fired(tx: Tx, plan_id: str, version: int, at: int, task: TaskView) -
 
 
 def _advance(tx: Tx, plan: _DuePlan, due_times: Due, not_fired: Sequence[_NotFired]) -> None:
+    """Records the times that created no task, and stores the next fire time, unless the plan has changed."""
     if _lock(tx, plan.plan_id) != (plan.version, plan.next_fire_at):
         return
     to_record = [_NotFired(at, FiringStatus.MISSED) for at in due_times.missed[-MISSED_ROWS_MAX:]] + list(not_fired)

@@ -51,6 +51,7 @@ class Conditions:
     id_bounds: list[tuple[str, str]] = field(default_factory=list)
 
     def select_by(self, index: str, conditions: list[Query]) -> None:
+        """Adds conditions, and makes their index the selective range in place of any earlier one."""
         self.selective_range = IndexRange(index, conditions)
         self.checked_per_task += conditions
 
@@ -102,6 +103,7 @@ def conditions_of(principal: Principal, wanted: TaskFilter) -> Conditions | None
 
 
 def _ordered_range(namespace_id: str, wanted: TaskFilter) -> IndexRange:
+    """Returns the namespace's tasks, or only its dead letters or UNKNOWN tasks, which have a small index."""
     in_namespace: Query = ("t.namespace_id = %s", [namespace_id])
     needing_attention: list[Query] = []
     if wanted.dead:
@@ -122,7 +124,7 @@ def _queue_and_state_conditions(principal: Principal, wanted: TaskFilter) -> lis
         conditions.append(("t.queue_id = %s", [wanted.queue_id]))
     elif principal.queue_scope is not None:
         conditions.append(_in_condition("t.queue_id", sorted(principal.queue_scope)))
-    if wanted.states and not _wants_only_unknown(wanted):
+    if wanted.states and not _wants_only_unknown(wanted):  # `_ordered_range` selects those by `attention`.
         if not conditions:
             conditions.append(_in_any_queue(principal.namespace_id, wanted.states))
         conditions.append(_in_condition("t.state", [state.value for state in wanted.states]))
@@ -130,7 +132,7 @@ def _queue_and_state_conditions(principal: Principal, wanted: TaskFilter) -> lis
 
 
 def _in_any_queue(namespace_id: str, states: Sequence[TaskState]) -> Query:
-    """Naming all queues lets the index seek the states in each."""
+    """Returns a condition that names all queues of the namespace, so that the index can seek the states in each."""
     queues_sql = "SELECT queue_id FROM orbit_queue WHERE namespace_id = %s"
     with reading() as tx:
         # With a subquery for the queues, MariaDB can seek only one state. For several, it would read all tasks of each
@@ -168,7 +170,7 @@ def _queues_with_fairness_key(principal: Principal, wanted: TaskFilter, states: 
 
 
 def _add_creation_times(conditions: Conditions, wanted: TaskFilter) -> None:
-    # Bounding the IDs as well shortens the range.
+    # An ID begins with its creation time, so bounds on the IDs shorten the range that is read.
     if wanted.created_from is not None:
         conditions.id_bounds.append((">=", ids.id_floor(max(0, wanted.created_from))))
         conditions.checked_per_task.append(("t.created_at >= %s", [wanted.created_from]))

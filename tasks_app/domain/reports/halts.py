@@ -24,6 +24,7 @@ class Halt(NamedTuple):
 
 
 def of_tenants(tenants: Tenants = None) -> QuerySet[TaskSequence]:
+    """Returns the halted sequences of these applications, or of all for None, the earliest halt first."""
     halted = TaskSequence.objects.filter(halted_at__isnull=False).order_by("halted_at", "head_id")
     if tenants is not None:
         namespaces = filter_by_tenants(Namespace.objects.all(), "application_id", tenants)

@@ -22,8 +22,9 @@ cancels           AUDIT                     the creation of the standing cancel
 bulk              AUDIT                     the confirmation of the bulk operation
 throughput        two weeks at most         the start of the measured time
 
-Receipts and generated keys are idempotency records, bursts are debounce groups, and joined calls are those that joined
-an existing task by its unique key.
+Receipts are idempotency records, and generated keys are the records of keys that the SDK has generated. Bursts are
+debounce groups. Joined calls are those that joined an existing task by its unique key. A merge is the calls whose work
+one task does. A position keeps the order of a schedule's changes from an outbox.
 """
 
 from collections.abc import Sequence

@@ -86,7 +86,7 @@ def outside_scope() -> PermissionDenied:
 
 
 def token_digest(token: str) -> bytes:
-    """A fast hash is sufficient for 256 random bits."""
+    """Returns the stored form of a token. A fast hash is sufficient for 256 random bits."""
     return hashlib.sha256(token.encode("utf-8", "surrogatepass")).digest()
 
 
@@ -113,7 +113,10 @@ class _PrincipalRow(NamedTuple):
 
 
 def authenticate(token: str) -> Principal:
-    """Looks the token up by its digest, so that timing the lookup reveals nothing about tokens."""
+    """Returns the token's principal, or raises Unauthenticated.
+
+    The token is looked up by its digest, so that timing the lookup reveals nothing about tokens.
+    """
     with reading() as tx:
         rows = tx.rows(*_token_query(tx, token))
         principal = principal_of(tx, rows)
@@ -124,7 +127,7 @@ def authenticate(token: str) -> Principal:
 
 
 def authenticate_again(credential_ids: Collection[str]) -> dict[str, Principal]:
-    """Leaves out the credentials that are no longer valid."""
+    """Reads the credentials again, and returns the principals of those that are still valid, by ID."""
     listed = placeholders(credential_ids)
     principals: dict[str, Principal] = {}
     with reading() as tx:
@@ -146,7 +149,10 @@ def authenticate_again(credential_ids: Collection[str]) -> dict[str, Principal]:
 
 
 def owner_of(token: str) -> TokenOwner | None:
-    """Returns whose share of the server's threads a request uses. An invalid token must use nobody's."""
+    """Returns the token's application and credential, or None if the token is not valid.
+
+    The server shares its threads among applications, and an invalid token must not use up anyone's share.
+    """
     owner_sql = (
         "SELECT a.application_id, a.name, n.name, c.name, c.credential_id FROM orbit_credential c"
         " JOIN orbit_namespace n ON n.namespace_id = c.namespace_id"
@@ -180,6 +186,7 @@ def _record_use(credential_id: str, now_us: int) -> None:
 
 
 NO_CREDENTIAL: Final = ""
+# Selects a `_PrincipalRow` without a credential. It has all queues, and never expires.
 _OPERATOR = (
     "SELECT %s, n.namespace_id, n.application_id, n.policy, n.default_priority, %s, 1, NULL, NULL, NULL, {now}"
     " FROM orbit_namespace n WHERE n.namespace_id = %s"
@@ -279,7 +286,10 @@ def issue_credential(
     name: str = "",
     token: str | None = None,
 ) -> IssuedCredential:
-    """Only the result has the plaintext token. A repeat with the same `credential_id` fails instead of issuing two."""
+    """Creates a credential. Its token is not stored, so only the result has it.
+
+    A repeat with the same `credential_id` fails instead of issuing a second one.
+    """
     sorted_actions = tuple(sorted(set(actions)))
     for action in sorted_actions:
         if action not in Action.values:
@@ -354,9 +364,9 @@ class Expiry(Enum):
 def rotate_credential(
     tx: Tx, credential_id: str, *, overlap_seconds: int, expires_in_seconds: int | Expiry = Expiry.KEPT, actor: Actor
 ) -> IssuedCredential:
-    """The old credential expires after `overlap_seconds`.
+    """Issues a successor with the same access, and makes the old credential expire after `overlap_seconds`.
 
-    By default the new one keeps the original expiry time, so a rotation does not extend access.
+    By default the successor keeps the original expiry time, so a rotation does not extend access.
     """
     rows = Credential.objects.filter(credential_id=credential_id)
     old = first_or_not_found(rows.select_for_update().filter(revoked_at=None), "no such credential, or it was revoked")

@@ -1,4 +1,7 @@
-"""Pauses and resumes every version of a handler, in all queues of its namespace."""
+"""Pauses and resumes every version of a handler, in all queues of its namespace.
+
+The caller must have checked the right to do so. The principal only supplies the namespace.
+"""
 
 from django.db.models import QuerySet
 
@@ -29,7 +32,7 @@ def pause(principal: Principal, name: str, *, reason: str, actor: Actor) -> None
 
 
 def resume(principal: Principal, name: str, *, actor: Actor) -> None:
-    """Wakes only this server's claims. Other servers find the tasks when they next scan for work."""
+    """Ends the pause. This server claims the tasks at once, and others when they next scan for work."""
     handler = _first_version(principal, name)
 
     def run(tx: Tx) -> None:

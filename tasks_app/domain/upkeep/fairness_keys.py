@@ -25,12 +25,13 @@ QUEUES_PER_STEP: Final = 10
 PAGE_ROWS: Final = 200
 BLOCKED_KEYS_PER_STEP: Final = 20
 EXPIRED_BATCH: Final = 500
-PAUSE_RATIO: Final = 50  # the time between page checks, relative to one check
+PAUSE_RATIO: Final = 50  # The next page is checked after this many times the duration of a check.
 PAUSE_SECONDS_MAX: Final = 30.0
 
 _CLAIMABLE: Final = (Lane.OPEN, Lane.KEYED)
 
-# The pause grows with the wait for the lock, so that more nodes write less often and leave the lock to submissions.
+# `RankWriter` pauses for this many times the duration of a write, which includes the wait for the queue's lock. So with
+# more nodes, each writes less often, and leaves the lock to submissions.
 RANK_PAUSE_RATIO: Final = 4
 RANK_PAUSE_SECONDS_MIN, RANK_PAUSE_SECONDS_MAX = 0.02, 2.0
 
@@ -45,6 +46,7 @@ class KeyUpkeep:
         self._failing_queues: FailureBackoff[str] = FailureBackoff("queue")
 
     def step(self) -> bool:
+        """Does one batch of each kind of work. Returns True if more is waiting and no failing queue is skipped."""
         expired = _expired_keys()
         expired_count = sum(len(key_refs) for key_refs in expired.values())
         has_more = expired_count == EXPIRED_BATCH
@@ -71,9 +73,10 @@ class KeyUpkeep:
         return queue_ids
 
     def _check_page_if_due(self, queue_id: str) -> bool:
-        """Checks the next page of keys, but pauses between pages if several nodes serve the queue.
+        """Checks the next page of keys, and returns whether to continue at once.
 
-        The backlog rows then lag a little (`fairness/deferred.py`), so corrections would keep taking the queue's lock.
+        If several nodes serve the queue, its backlog rows always lag a little (`fairness/deferred.py`). Corrections
+        would then keep taking the queue's lock, so there is a pause between pages.
         """
         if not deferred.applies_to(queue_id):
             self._paused_until.pop(queue_id, None)
@@ -213,7 +216,7 @@ def _clear_has_fairness_keys(tx: Tx, queue_id: str) -> None:
 
 
 def _has_unfinished_keys(queue_id: str) -> bool:
-    """The test `> ""` matches every key, but not NULL."""
+    """Whether an unfinished task has a fairness key. The test `> ""` matches every key, but not NULL."""
     return _tasks().filter(queue_id=queue_id, state__in=sorted(UNFINISHED), fairness_key__gt="").exists()
 
 

@@ -34,12 +34,17 @@ from tasks_app.wire.strict_json import canonical, parse_document
 
 
 class NewChild(NamedTuple):
+    """How a submission is admitted. `parent` is None if it is not a child."""
+
     parent: TaskRow | None
     receipt: Receipt | None = None  # of an earlier child to reuse
     link: Callable[[Tx, TaskView], None] | None = None  # makes the inserted task an earlier child's replay
 
     def tree_cancel(self, request: SubmitRequest) -> StandingCancel | None:
-        """Returns the cancel of the parent's tree, which spares a child that undoes work."""
+        """Returns the cancel that the child gets on arrival if its parent's tree was canceled.
+
+        A child with `undo`, which reverses its parent's work, is spared.
+        """
         return None if self.parent is None or request.undo else cancel_of_late_child(self.parent)
 
 
@@ -47,6 +52,7 @@ _NO_PARENT: Final = NewChild(None)
 
 
 def admit(tx: Tx, principal: Principal, locked: Mapping[str, TaskRow], submission: Submission) -> NewChild:
+    """Checks the parent of a submission, and raises if it may not add a child. `locked` has the locked parents."""
     request = submission.request
     if request.parent_task_id is None:
         return _NO_PARENT
@@ -73,7 +79,11 @@ def _require_in_scope(principal: Principal, parent: TaskRow) -> None:
 
 
 def _may_publish(tx: Tx, principal: Principal, parent: TaskRow, request: SubmitRequest) -> bool:
-    """Whether the token is that of a running attempt, or of an atomic one whose children an inquiry submits."""
+    """Whether the request has the fencing token of an attempt that may still submit children.
+
+    That is a running attempt, or an atomic one whose commit an inquiry is checking. The worker that answers the inquiry
+    then submits the children.
+    """
     if parent.namespace_id != principal.namespace_id or str(parent.fencing_token) != request.parent_fencing_token:
         return False
     if parent.state is TaskState.RUNNING:
@@ -105,6 +115,7 @@ def _child_of_replay(tx: Tx, principal: Principal, parent: TaskRow, submission: 
 
 
 def _earlier_record(tx: Tx, parent: TaskRow, first_task_id: str, key: str) -> tuple[str, duplicates.Record] | None:
+    """Returns the latest original of the parent that has submitted this child, and the record of that submission."""
     own_prefix = key_prefix(parent.task_id)
     if not key.startswith(own_prefix):
         return None
@@ -118,7 +129,10 @@ def _earlier_record(tx: Tx, parent: TaskRow, first_task_id: str, key: str) -> tu
 
 
 def _lock_if_never_started(tx: Tx, child_id: str, *, before: int) -> TaskRow | None:
-    """Returns the child if it ended without a start by the time `before`. A later cancel concerns the replay too."""
+    """Locks and returns an earlier child that ended without starting, and so must be submitted again.
+
+    It must have ended by `before`, when its parent was replayed. A later cancel was meant for the replay's child too.
+    """
     never_started = Task.objects.filter(NEVER_STARTED, pk=child_id, finished_at__lte=before)
     if not never_started.exists():
         return None

@@ -37,7 +37,7 @@ from orbit_sdk.tasks.controls import already_signaled, signal_key
 app = Typer(help="Inspect and manage tasks.", no_args_is_help=True)
 
 TaskId = Annotated[str, Argument(metavar="ID", callback=normalized_id, help="Orbit's task ID, not Celery's.")]
-LAST_LINES_SECONDS: Final = 1.0
+LAST_LINES_SECONDS: Final = 1.0  # how long `logs --follow` waits for more lines after the task's end
 NEVER: Final = datetime(9999, 12, 31, tzinfo=UTC)  # the `available_at` of a wait without a timeout
 LIST_HEADERS = ("task", "queue", "handler", "priority", "state", "attempts", "created")
 
@@ -81,7 +81,7 @@ def _task_text(task: Task, *, with_history: bool = False) -> str:
         "fairness key": task.fairness_key,
         "sequence key": _sequence(task),
         "tags": ", ".join(task.tags) or None,
-        "losses": task.losses or None,
+        "losses": task.losses or None,  # attempts whose worker was lost
         "yields": task.yields or None,
         "cancel requested": "yes" if task.cancel_requested else None,
         "cancel reason": task_history.cancel_reason(task) if with_history else None,
@@ -124,6 +124,7 @@ def _details(error: dict[str, Any]) -> str | None:
 
 
 def _end_of_wait(waiting: Waiting | None) -> str | None:
+    """Describe what ends a wait that has no timeout: signals, or the end of child tasks."""
     detail = waiting.detail if waiting and isinstance(waiting.detail, dict) else {}
     conditions = describe_wait(detail.get("signals", ()), children="children_left" in detail)
     return f"after {conditions}" if conditions else None
@@ -197,6 +198,8 @@ def cancel(
     children: Children = None,
 ) -> None:
     """Cancel a task and its descendants; a running one is asked to stop."""
+    # `children` is None if neither flag is given. The descendants are then canceled as with --children, but without
+    # --revision, the cancel is refused if the whole tree has already ended.
     if revision is not None:
         task = invocation.client.cancel_task(task_id, revision, reason=reason, children=children is not False)
     elif children is False:

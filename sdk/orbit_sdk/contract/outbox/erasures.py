@@ -18,7 +18,7 @@ from .statements import COMMAND_TABLE, ENTRY_TABLE
 from .table import DUE_ERASURES, OutboxTable
 
 ERASED = "erased"  # An erased request has its payload's digest under this name. Servers refuse such a request.
-ACTION, STATE = "ERASE", "DEFERRED"  # of an erasure's row
+ACTION, STATE = "ERASE", "DEFERRED"  # the values of the columns `action` and `state` in an erasure's row
 ERASURES_PER_ROUND = 32
 
 
@@ -43,6 +43,7 @@ def erase_due(table: OutboxTable, orbit: Orbit) -> bool:
         elif not _erase(table, orbit, erasure.id, erasure.entry_id):
             if orbit.is_unreachable:  # The rest stay due, because another relay may reach Orbit.
                 return False
+            # The pause is as long as the erasure has waited so far, so the pauses double.
             due_at = table.timestamp(seconds=seconds_to_next_check(erasure.next_attempt_at - erasure.created_at))
             table.execute(f"UPDATE {COMMAND_TABLE} SET next_attempt_at = %s WHERE id = %s", due_at, erasure.id)
     return len(erasures) == ERASURES_PER_ROUND or any(erasure.action != ACTION for erasure in erasures)
@@ -64,7 +65,7 @@ def _erase(table: OutboxTable, orbit: Orbit, erasure_id: int, entry_id: int) -> 
     is_canceled = f"canceled_at IS NOT NULL AND error_code <> '{CANCEL_REFUSED}'"
     ended_unsent = f"state = 'REFUSED' AND NOT {old_rows.IS_CANCELING} AND ({is_canceled} OR superseded_by IS NOT NULL)"
     entries = table.execute(f"SELECT request, task_id, {ended_unsent} FROM {ENTRY_TABLE} WHERE id = %s", entry_id)
-    for request, task_id, has_ended_unsent in entries:
+    for request, task_id, has_ended_unsent in entries:  # There is no row if the entry has been deleted.
         if not (orbit.has_ended(task_id) if task_id else has_ended_unsent):
             return False
         table.execute(f"UPDATE {ENTRY_TABLE} SET request = %s WHERE id = %s", erased(request), entry_id)
@@ -77,12 +78,15 @@ def is_sensitive(request: str) -> bool:
 
 
 def erased(request: str) -> str:
-    """Replace a sensitive payload with a digest. Its form must not change: repeated calls are compared with it."""
+    """Return the request with a digest in place of a sensitive payload.
+
+    The digest's form must not change, because repeated calls are compared with stored digests.
+    """
     members = _sensitive_members(request)
     if members is None or ERASED in members:
         return request
     digest = hashlib.sha256(ascii(members["payload"]).encode()).hexdigest()
-    # `default` restores the numbers that were parsed as bytes.
+    # `_sensitive_members` has kept each number as bytes, which `default` turns back into a number.
     return json.dumps({**members, "payload": None, ERASED: digest}, default=json.loads, separators=(",", ":"))
 
 

@@ -23,7 +23,9 @@ Payload = dict[str, dict[str, Any]]
 class CancelRequest(NamedTuple):
     reason: str | None
     scope: str = "TASK"
-    defer: bool = False  # More cancels of its group follow, so Orbit must not yet end a task that others wait for.
+    # True if more cancels of the same transaction follow. If this task's end would let another task start, Orbit then
+    # answers DEFERRED instead of canceling it, because one of those cancels may be for the other task.
+    defer: bool = False
     require_unfinished: bool = False
     # The calls to cancel, by references and tags. Without either, the whole task is canceled.
     calls: tuple[str, ...] = ()
@@ -32,9 +34,11 @@ class CancelRequest(NamedTuple):
     def combined_with(self, later: CancelRequest) -> CancelRequest:
         """Return one request that covers both cancels of a task."""
         both = (self, later)
+        # A request that names no calls cancels the task for all of them, and so does the combination.
         means_task = any(not request.calls and not request.tags for request in both)
         return self._replace(
             scope=max(self.scope, later.scope, key=SCOPES.index),
+            # The scope TASK does not set this flag, but is also refused if the task has ended.
             require_unfinished=all(request.require_unfinished or request.scope == "TASK" for request in both),
             calls=() if means_task else tuple(dict.fromkeys(self.calls + later.calls)),
             tags=() if means_task else tuple(dict.fromkeys(self.tags + later.tags)),
@@ -45,7 +49,8 @@ class CancelAnswer(NamedTuple):
     """If all fields are None, the cancel has been delivered."""
 
     refusal: str | None = None
-    pending: str | None = None  # DEFERRED: resend it last, without `defer`. UNFINISHED: resend it as it is.
+    # DEFERRED: resend it after the rest of its group, without `defer`. UNFINISHED: Orbit ran out of time, so resend it.
+    pending: str | None = None
     refusal_code: str | None = None  # the refusal's error code, unless it is FAILED_PRECONDITION
 
 
@@ -76,10 +81,12 @@ def reason_in(payload: str) -> str | None:
 
 
 def is_tree(payload: str) -> bool:
+    """Whether the payload has the form `{"tree": …}`, whatever its scope."""
     return payload.startswith('{"tree"')
 
 
 def unknown_part(payload: str) -> str | None:
+    """Return the first member or scope in the payload that this release does not know, if any."""
     if not payload.startswith("{"):
         return None
     members: Payload = json.loads(payload)

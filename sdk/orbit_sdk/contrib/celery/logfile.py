@@ -61,7 +61,10 @@ class LogFile:
 
 
 def enable_loggers() -> None:
-    """`celery` imports Orbit before the project, whose `disable_existing_loggers` would then silence the worker."""
+    """Enable Orbit's loggers again.
+
+    `celery` imports Orbit before the project, whose `disable_existing_loggers` would then silence the worker.
+    """
     for logger in all_loggers():
         if logger.name.partition(".")[0] == _package_log.name:
             logger.disabled = False

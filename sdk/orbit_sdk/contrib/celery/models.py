@@ -48,6 +48,7 @@ class Delivery(models.Model):
     id_digest: Text = models.CharField(max_length=32, help_text="a digest of Celery's task ID")
     queue: Text = models.CharField(max_length=128)
     state: Text = models.CharField(max_length=7, choices=DeliveryState.choices, default=DeliveryState.WAITING)
+    # Only unique, sensitive and oversized calls store it here. The others have it in their task's payload.
     message: OptionalText = models.TextField(null=True, help_text="as JSON, if the task's payload may not hold it")
     retry: OptionalText = models.TextField(null=True, help_text="the message of the latest retry, as JSON")
     outcome: OptionalText = models.TextField(null=True, help_text="what an attempt reports to Orbit, as JSON")
@@ -96,7 +97,8 @@ class Revocation(models.Model):
     id_digest: Text = models.CharField(max_length=32, primary_key=True, help_text="a digest of Celery's task ID")
     signal: Integer = models.SmallIntegerField(default=0, help_text="for a running task; 0 lets it finish")
     revoked_at: Seconds = models.FloatField(db_index=True)
-    # A tenant's revocation spares the tasks of others. Its `id_digest` is a digest of `tenant` and `subject`.
+    # These two fields are set if a tenant was active. The revocation then spares the tasks of other tenants, and
+    # `id_digest` is a digest of both fields.
     tenant: OptionalText = models.CharField(max_length=64, null=True, help_text="that was active at the revoke")
     subject: OptionalText = models.CharField(max_length=32, null=True, help_text="a digest of the ID or stamp")
 
@@ -112,6 +114,8 @@ class RateLimit(models.Model):
 
     name_digest: Text = models.CharField(max_length=32, primary_key=True, help_text="a digest of the task's name")
     next_start: Seconds = models.FloatField(default=0.0)
+    # A task that would wait long for `next_start` returns to its queue until `next_turn`. Each such task advances it by
+    # the limit's interval, so the tasks come back one by one.
     next_turn: Seconds = models.FloatField(default=0.0, help_text="when the next task that must wait returns")
 
     objects: models.Manager[RateLimit] = InOutboxDatabase()

@@ -66,11 +66,12 @@ def cancel_matching(store: Store, matching: Sequence[TaskRow], document: Mapping
 def _shared_tasks(
     store: Store, filters: Mapping[str, Any], calls: Calls, *, matching: Sequence[TaskRow]
 ) -> list[TaskRow]:
-    """Withdraw the calls whose work is done by a task with other tags or another parent.
+    """Withdraw the matching calls from the shared tasks that do not match themselves.
 
-    Return the tasks with no call left.
+    Such a task has other tags or another parent than the call. Return those that have no call left.
     """
-    if bool(calls.tags) == bool(calls.parent_id):  # The server also requires exactly one of the two.
+    # As on the server, only a cancel by tag or by parent reaches shared tasks, and not one by both.
+    if bool(calls.tags) == bool(calls.parent_id):
         return []
     other_filters = {name: value for name, value in filters.items() if name != "tag"}
     matching_ids = {task.task_id for task in matching}
@@ -81,6 +82,7 @@ def _shared_tasks(
 
 
 def _without_follow_ups(store: Store, tasks: Sequence[TaskRow], filters: Mapping[str, Any]) -> list[TaskRow]:
+    """Leave out the follow-up tasks of matching tasks that were canceled, and their children."""
     # A canceled task's `on_failure` task may match the same filters, and repeating the cancel must not stop it.
     follow_up_ids = {
         receipt["task_id"]
@@ -91,7 +93,8 @@ def _without_follow_ups(store: Store, tasks: Sequence[TaskRow], filters: Mapping
 
 
 def cancel_for_relay(store: Store, requests: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    # A server defers a cancel that would let another task start too early. In memory, no task starts during a delivery.
+    """Answer a relay's batch of cancels."""
+    # `defer` is ignored. It keeps other tasks from starting between two cancels, which cannot happen in memory.
     store.run_maintenance()
     items = []
     for request in requests:
@@ -120,6 +123,7 @@ def _is_flow(task: TaskRow) -> bool:
 
 
 def enqueue_times(headers: Mapping[str, str]) -> dict[int, datetime]:
+    """Return when each item of a batch was written to its outbox, by index."""
     _sent_at, *times = headers.get(ENQUEUED_HEADER, "").split(",")
     return {index: datetime.fromtimestamp(int(time) / 1_000_000, UTC) for index, time in enumerate(times)}
 
@@ -127,6 +131,7 @@ def enqueue_times(headers: Mapping[str, str]) -> dict[int, datetime]:
 def _standing_cancel(
     store: Store, filters: Mapping[str, Any], end: datetime
 ) -> Callable[[TaskRow, str, datetime], bool]:
+    """Return a test of whether the cancel covers an arriving task, given its idempotency key and enqueue time."""
     # Enqueue times come from the real clock, and `end` from the store's, so the store's offset is added.
     start = datetime.fromisoformat(filters["created_from"]) if "created_from" in filters else None
     offset = store.clock_offset
@@ -166,7 +171,10 @@ def child_counts(store: Store, task: TaskRow) -> dict[str, int]:
 
 
 def cancel_one(store: Store, named: TaskRow, request: Mapping[str, Any]) -> TaskRow:
-    """Cancel a task or its latest replay, with the descendants that exist now if it is a flow or has `children`."""
+    """Cancel a task or its latest replay.
+
+    If it is a flow, or the request has `children`, also cancel the descendants that exist now.
+    """
     if not _is_spared_at_revision(store, named, request):
         task = store.cancel(named.task_id, request["revision"])
         if request.get("children") or _is_flow(task):
@@ -180,7 +188,7 @@ def _calls_in(request: Mapping[str, Any]) -> Calls:
 
 
 def _is_spared_at_revision(store: Store, task: TaskRow, request: Mapping[str, Any]) -> bool:
-    """Like `is_spared`, but a stale revision withdraws no call."""
+    """Like `is_spared`, but first check the request's revision, so that a stale request withdraws no call."""
     calls = _calls_in(request)
     if task.state in ENDS or task.cancel_requested or not any(calls):
         return False
@@ -197,7 +205,8 @@ def cancel_tree(store: Store, root: TaskRow, request: Mapping[str, Any]) -> Task
         latest = store.with_replays(root.task_id)[-1]
         was_requested = latest.cancel_requested
         store.cancel(root.task_id, request["revision"])
-        if not was_requested:  # `store.cancel` has just recorded the request, so `stop` must not record it again.
+        # `store.cancel` has just recorded the request. Marking the tree keeps `stop` from recording it a second time.
+        if not was_requested:
             store.canceled_trees.add(latest.task_id)
     elif is_spared(store, root, calls):
         return root
@@ -214,6 +223,7 @@ def cancel_tree(store: Store, root: TaskRow, request: Mapping[str, Any]) -> Task
 
 
 def stop(store: Store, task: TaskRow, *, is_tree: bool) -> None:
+    """Cancel one task, or ask it to stop if it runs. With `is_tree`, also cancel the children that arrive later."""
     if is_tree and task.task_id not in store.canceled_trees:
         store.canceled_trees.add(task.task_id)
         task.cancel_requested = False  # An earlier request is recorded again, as it now covers more.
@@ -222,11 +232,13 @@ def stop(store: Store, task: TaskRow, *, is_tree: bool) -> None:
 
 def is_spared(store: Store, task: TaskRow, calls: Calls) -> bool:
     """Withdraw the calls, and return whether the task must continue. A cancel by tag or parent spares an undo child."""
+    # `calls` has no references if the cancel selects by tag or parent.
     is_selected_undo = bool(task.document.get("undo")) and any(calls) and not calls.references
     return task.state is not TaskState.CANCELED and (withdraw(store, task, calls) or is_selected_undo)
 
 
 def _was_reached(store: Store, root: TaskRow) -> bool:
+    """Whether a descendant is unfinished or canceled. Being superseded does not count as canceled."""
     left = _children_and_replays(store, root)
     while left:
         task = left.pop()
@@ -243,13 +255,15 @@ def cancel_descendants(store: Store, root: TaskRow, *, is_tree: bool, tags: Sequ
     """
     children_of = partial(_children_and_replays, store) if is_tree else store.children
     left = children_of(root) + (_inherited(store, root) if is_tree else [])
-    if root.superseded_by is not None:  # The loop then withdraws its call from the task that took over.
+    # Another task does a superseded root's work. The loop withdraws the root's call from that task.
+    if root.superseded_by is not None:
         left.append(root)
     count = 0
     while left:
         task = left.pop(0)
         if task.document.get("undo") and task is not root:
             continue
+        # Withdraw this task's call from its debounce group. If no call is left, cancel the group's newest task.
         if "debounce" in task.document:
             if withdraw(store, task, Calls(tags=tags), own_call=True):
                 continue
@@ -262,7 +276,10 @@ def cancel_descendants(store: Store, root: TaskRow, *, is_tree: bool, tags: Sequ
 
 
 def _inherited(store: Store, task: TaskRow) -> list[TaskRow]:
-    """Return the children of a replay's originals, if it has kept their steps and so has a `first_task_id`."""
+    """Return the children that a replay has taken over from its originals.
+
+    Only a replay that has kept their steps inherits any, and only such a replay has a `first_task_id`.
+    """
     found: list[TaskRow] = []
     while task.replayed_from and task.first_task_id:
         task = store.tasks[task.replayed_from]
@@ -288,6 +305,7 @@ class Calls(NamedTuple):
 
 
 def shared_task(store: Store, task: TaskRow) -> TaskRow:
+    """Return the task that now does this task's work: itself, or the last that has superseded it."""
     while task.superseded_by is not None:
         task = store.tasks[task.superseded_by]
     return task
@@ -309,10 +327,12 @@ def withdraw(store: Store, task: TaskRow, calls: Calls, *, own_call: bool = Fals
         return False
     tags_by_call = calls_of(store, shared)
     for call_id, tags in tags_by_call.items():
+        # Only a call that created a task can be a child, because a joined call has no row with a parent.
         is_child = calls.parent_id is not None and call_id not in joined
         is_meant = call_id in calls.references or not set(tags).isdisjoint(calls.tags)
         if is_meant or (is_child and store.tasks[call_id].parent_task_id == calls.parent_id):
             store.withdrawn_calls.add(call_id)
     if own_call:
         store.withdrawn_calls.add(task.task_id)
+    # A task with only one call is not shared, so nothing spares it.
     return len(tags_by_call) > 1 and not store.withdrawn_calls.issuperset(tags_by_call)

@@ -14,6 +14,7 @@ from orbit_sdk.testing.simulation.fairness import KeySettings, QueueKeys
 
 
 def as_json(row: object, model: type[Model]) -> dict[str, Any]:
+    """Return a row in the API's form. A field of `model` that the row lacks is taken from its document."""
     submitted = getattr(row, "document", {})
     names = [model_field.name for model_field in fields(model)]  # type: ignore[arg-type]
     members = {name: getattr(row, name, submitted.get(name)) for name in names}
@@ -121,6 +122,7 @@ class TaskRow:
         return self.deadline_at is not None and self.deadline_at <= at
 
     def stopped_state(self, now: datetime) -> TaskState | None:
+        """Return the final state that a cancel or the deadline imposes on the task, if any."""
         if self.cancel_requested:
             return TaskState.CANCELED
         return TaskState.EXPIRED if self.is_past_deadline(now) else None
@@ -144,13 +146,14 @@ def _needs_payload(tasks: Mapping[str, TaskRow], task: TaskRow, now: datetime) -
 
 
 def _may_run(tasks: Mapping[str, TaskRow], task: TaskRow) -> bool:
+    """Whether the task's work may still run. A failed or canceled task counts, because it can be replayed."""
     while task.replayed_as is not None:
         task = tasks[task.replayed_as]
     return not (task.state is TaskState.SUCCEEDED or task.dismissed or task.superseded_by)
 
 
 def _erase(task: TaskRow, now: datetime) -> None:
-    """The messages of progress and errors may quote the payload."""
+    """Erase the payload, and the step results and messages that may quote it."""
     task.document, task.erased_at = {**task.document, "payload": None}, now
     task.steps, task.step_reconcile = dict.fromkeys(task.steps), None
     task.progress = task.progress and {"percent": task.progress["percent"]}

@@ -29,11 +29,12 @@ def connection_without_pool(alias: str, **default_options: object) -> Any:
 
 
 def note_user(connection: Any) -> None:
+    """Remember the connection's pool, for `is_in_use`."""
     _users[connection] = pool_of(connection)
 
 
 def is_in_use(pool: Any) -> bool:
-    """Whether any thread uses one of the pool's sessions. Its statistics also count unopened ones."""
+    """Whether any thread uses one of the pool's sessions. The pool's statistics would also count unopened ones."""
     # `keyrefs` returns a list, so other threads can add connections during the loop.
     for reference in _users.keyrefs():
         user = reference()
@@ -54,6 +55,7 @@ def seconds_since_drain(pool: Any) -> float:
 
 
 def limit_health_check(pool: Any, seconds_max: float) -> None:
+    """Give the pool's own health check a time limit."""
     # With CONN_HEALTH_CHECKS, the pool itself would wait for a silent session.
     check = health_check_of(pool)
     if check is not None and not isinstance(check, _LimitedCheck):

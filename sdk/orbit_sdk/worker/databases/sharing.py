@@ -20,7 +20,7 @@ AGE_SECONDS_MAX = 30.0
 
 
 class SharedConnection:
-    """Each job calls `close` when it ends."""
+    """The connection that the jobs borrow. Each job calls `close` when it ends."""
 
     def __init__(self, alias: Callable[[], str]) -> None:
         self._alias = alias
@@ -28,8 +28,8 @@ class SharedConnection:
         self._lock = threading.Lock()
         self._shared: Any = None
         self._expires_at = 0.0
-        self._displaced: Any = None
-        self._borrower: int | None = None
+        self._displaced: Any = None  # the borrower's own connection, which is put back afterwards
+        self._borrower: int | None = None  # the ID of the thread that has the lock
 
     @contextmanager
     def borrowed(self) -> Iterator[None]:
@@ -62,6 +62,7 @@ class SharedConnection:
                 self._lock.release()
 
     def _take(self, own: Any) -> None:
+        """Put the shared connection in the place of `own`, unless another job keeps it for too long."""
         if not self._lock.acquire(timeout=WAIT_SECONDS_MAX):
             return
         self._borrower = threading.get_ident()

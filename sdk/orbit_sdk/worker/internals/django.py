@@ -18,9 +18,11 @@ _BACKEND_INTERFACE = (
     *("is_usable", "needs_rollback", "queries_log", "settings_dict", "validate_no_broken_transaction"),
     "wrap_database_errors",
 )
+# A connection's private lists and flags, for which the functions below are provided.
 _BOOKKEEPING = ("atomic_blocks", "commit_on_exit", "execute_wrappers", "run_on_commit", "savepoint_ids")
 NAMES = (
-    # The dummy backend is checked instead of the project's, because it imports no driver.
+    # A third argument builds an instance, for the attributes that the class itself lacks. The dummy backend is checked
+    # instead of the project's, because it imports no driver.
     Names("django.db.backends.dummy.base:DatabaseWrapper", _BACKEND_INTERFACE + _BOOKKEEPING, lambda kind: kind({})),
     Names("django.db.transaction:Atomic", ("_from_testcase", "durable"), lambda kind: kind(None, True, False)),
     Names("django.db.utils:ConnectionHandler", ("create_connection", "settings")),
@@ -39,7 +41,7 @@ def check_django() -> None:
 
 
 def open_blocks(connection: Any) -> list[Any]:
-    """The outermost comes first."""
+    """Return the connection's open `atomic` blocks, the outermost first."""
     return list(connection.atomic_blocks)
 
 
@@ -95,7 +97,10 @@ def remove_execute_wrapper(connection: Any, wrapper: Callable[..., object]) -> N
 
 
 def take_pools() -> list[object]:
-    """Make a forked child forget its parent's connection pools, and return them unclosed."""
+    """Make a forked child forget its parent's connection pools, and return them.
+
+    The caller must keep them, because closing or garbage-collecting one would end the parent's sessions.
+    """
     all_pools: list[object] = []
     for vendor in ("postgresql", "oracle"):
         wrapper = getattr(sys.modules.get(f"django.db.backends.{vendor}.base"), "DatabaseWrapper", None)

@@ -46,7 +46,7 @@ from orbit_sdk.worker.session.lease_clock import elapsed
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
 
 IDLE_SECONDS = 5.0  # without a job, after which a child calls `Routine.on_idle`
-PROGRESS_SECONDS = 0.2
+PROGRESS_SECONDS = 0.2  # between two progress messages
 KILL_SECONDS = 5.0  # for a child to stop after it has lost its lease
 FROZEN_SECONDS = 10.0  # A worker that is silent for this long after a lease has expired counts as frozen.
 EXIT_SECONDS = 5.0  # for an idle child to run its exit handlers, which send buffered events and spans
@@ -70,7 +70,7 @@ class Job:
 
 @dataclass(frozen=True)
 class Outcome:
-    """Announces a report, which is sent again after the job's cleanup."""
+    """Tells the worker the report as soon as the handler has ended. It is sent again after the job's cleanup."""
 
     report: Report | None
     has_receivers: bool = False  # Django signal receivers have yet to run.
@@ -122,7 +122,11 @@ def is_spawned_child() -> bool:
 
 
 def serve(pipe: Connection, credentials: Credentials, routine: Routine, index: int) -> bool:
-    """Run jobs until asked to exit. Return, for the exit handlers, whether the whole worker is stopping."""
+    """Run jobs until asked to exit.
+
+    Return True if the worker is stopping, and False if only this child is replaced. That decides which exit handlers
+    run.
+    """
     inherit_json_output()
     _separate_from_worker(pipe)
     with guarded_forks(in_main_thread=True):
@@ -185,6 +189,7 @@ class _JobRunner:
             with self._lock:
                 self._flush_progress()
                 self._running = None
+                # A spent child does not exit by itself, but waits for the worker to ask it.
                 if self._is_spent(count):
                     self.is_replaced = True
                     self._pipe.send(Spent())
@@ -211,6 +216,7 @@ class _JobRunner:
             self._pipe.send(Outcome(outcome(), has_receivers))
 
     def _send(self, job: Job | None, message: object) -> None:
+        """Send a message if `job` is the running job. With None, it is sent only while no job runs."""
         with self._lock:
             if job is self._running:  # a thread that outlives its handler must not write to the next attempt
                 self._pipe.send(message)
@@ -243,6 +249,7 @@ class _JobRunner:
             self._next_progress_at = elapsed() + PROGRESS_SECONDS
 
     def _listen(self) -> None:
+        """Receive the worker's messages, and watch the running job's lease. This has its own thread."""
         context: Context | None = None
         lease_ends_at = math.inf
         cancel_reason: str | None = None
@@ -316,6 +323,7 @@ class SetOverseer:
     overseer: Overseer | None
 
 
+# Sends a message to the worker for the current job. Outside a child, it does nothing.
 to_worker: ContextVar[Callable[[SetOverseer], None]] = ContextVar("orbit_to_worker", default=lambda message: None)
 
 

@@ -43,6 +43,7 @@ class LeaseClock:
         attempt.renew_at = now + self.lease_seconds / 3  # This leaves time for another try if a renewal fails.
 
     def time_limit(self, attempt: Attempt) -> float:
+        """Return when the attempt times out or its task expires, whichever is first."""
         return min(attempt.expires_at, attempt.hard_deadline - FINISH_GRACE_SECONDS)
 
     def end_if_requested_at(self, attempt: Attempt, sent_at: float) -> float:

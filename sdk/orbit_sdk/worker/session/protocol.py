@@ -35,9 +35,9 @@ class State(enum.Enum):
     """The state only moves forward, and a reconnect does not change it."""
 
     ACTIVE = "active"
-    DRAINING = "draining"
+    DRAINING = "draining"  # The worker takes no more tasks, and sends `drain`.
     DRAIN_ACKNOWLEDGED = "drain_acknowledged"  # The server has replied `draining`.
-    DRAINED = "drained"
+    DRAINED = "drained"  # The server has sent `drained`: the worker has no leases left.
 
 
 class WorkerProtocol:
@@ -81,10 +81,12 @@ class WorkerProtocol:
     def is_drained(self) -> bool:
         """Whether the worker has nothing left to tell the server.
 
-        The state DRAINED does not prove that, because it also follows the expiry of the last lease.
+        The state DRAINED does not prove that. The server also sends `drained` when the last lease expires, and the
+        worker may then still have a result.
         """
         if self.state is not State.DRAINED or self.slots.unreported:
             return False
+        # Only late results, and the renewals of handlers without a lease, can remain to be sent.
         has_use_for_connection = self._late.are_results_accepted or bool(self._late.running)
         return self.idle or not has_use_for_connection
 
@@ -150,7 +152,10 @@ class WorkerProtocol:
         return self.paused or self.connection.follows_drain
 
     def _capacity(self) -> int:
-        """Return the capacity without the reserve, less the handlers without a lease, which the server cannot see."""
+        """Return the capacity without the reserve.
+
+        A handler that has lost its lease still occupies a slot. The server does not count it, so it is subtracted here.
+        """
         if self._wants_no_offers:
             return 0
         return max(0, self.profile.capacity - self.slots.running_without_lease)
@@ -175,6 +180,7 @@ class WorkerProtocol:
         attempt = Attempt(message.attempt_id, message.fencing_token, task, offered_at=now)
         self._greatest_offered_id = max(self._greatest_offered_id, attempt.attempt_id)
         if self.offers.reserve is not None:
+            # A task that counts against a limit would keep others waiting while it sat in the reserve.
             is_limited = "resource_key" in attempt.task or bool(message.limited)
             self.offers.reserve.task_offered(now, is_limited=is_limited)
         is_draining = self.draining or self.connection.state is ConnectionState.NODE_DRAINING
@@ -268,6 +274,7 @@ class WorkerProtocol:
         if self.profile.keeps_reserve and self.slots.policy is Policy.AGED:
             self.offers.reserve = Reserve(self.profile.concurrency)
         self.connection.state = ConnectionState.OPEN
+        # `held` lists the attempts that the server has for this session. It is unrelated to a snooze's hold.
         server_attempts = {item.attempt_id: item for item in message.held}
         self._host.log_event(
             "connected",
@@ -300,6 +307,7 @@ class WorkerProtocol:
             self.state = State.DRAIN_ACKNOWLEDGED
 
     def _on_request_failed(self, request: Request, message: server_frames.NodeError, now: float) -> None:
+        """Back off, and arrange for the request's contents to be sent again."""
         self._host.log_event("error", code=message.code, message=message.message, about=request.kind)
         self.connection.back_off(now)
         if request.kind == "start":
@@ -334,9 +342,11 @@ class WorkerProtocol:
     # -- Handler events
 
     def report(self, attempt: Attempt, report: Report | None) -> None:
-        """Queue a handler's outcome, as late work if the lease is lost. None leaves the lease to expire.
+        """Free the slot of a handler that has ended, and queue its outcome, as late work if the lease is lost.
 
-        Once it has expired, an attempt with `reports_its_end` is reported even with None.
+        `report` is None if the handler has no outcome. Nothing is then sent, and the lease is left to expire. The
+        exception is an attempt with `reports_its_end` whose lease is lost or has expired: the server waits to hear that
+        its handler has ended.
         """
         self.slots.handler_ended(attempt)
         has_given_up_lease = attempt.lost or (attempt.expired and report is None)
@@ -356,6 +366,7 @@ class WorkerProtocol:
         attempt.report = report
         if report.hold is not None:
             self.offers.hold_queue_of(attempt)
+        # Progress that has not been sent goes first, and the `finish` follows it.
         if attempt.progress is None:
             self._outgoing.finishes.append(attempt)
         else:

@@ -32,7 +32,7 @@ CONFIG_ERROR_STATUS = 2
 
 SOCKET_VARIABLE = "_ORBIT_SUPERVISOR_SOCKET"
 PULSE_VARIABLE = "_ORBIT_SUPERVISOR_PULSE"
-BEAT_FORMAT = struct.Struct("?Idd")
+BEAT_FORMAT = struct.Struct("?Idd")  # the fields of a `Beat`
 SILENT_SECONDS_MIN = 10.0
 STARTUP_SECONDS = 600.0
 
@@ -81,7 +81,7 @@ class Supervisor:
     _is_draining: bool = False
     _positions: list[_Position] = field(default_factory=list)
     _failure: OrbitError | None = None
-    _waker: socket.socket | None = None
+    _waker: socket.socket | None = None  # `drain` shuts it down, which ends the wait in `run`.
 
     def run(self) -> None:
         """Run until SIGTERM, SIGINT or `drain`, then drain every process. A second request kills them.
@@ -167,7 +167,7 @@ class Supervisor:
                 self._kill_silent(predecessor)
 
     def _may_replace(self, position: _Position) -> bool:
-        """Limit the tasks of draining predecessors to `concurrency`, so that long tasks cannot pile up processes."""
+        """Whether the predecessors run fewer than `concurrency` tasks, so that long tasks cannot pile up processes."""
         return sum(max(1, child.running) for child in position.predecessors) < self.worker.concurrency
 
     def _kill_silent(self, child: WorkerChild) -> None:
@@ -202,7 +202,7 @@ class Supervisor:
         position.start_at = time.monotonic() + delay
 
     def _stop_all(self, signals: list[int]) -> int:
-        """Return how many children may have left attempts unfinished."""
+        """Drain all children, and wait for them. Return how many may have left attempts unfinished."""
         children = self._children
         for child in children:
             child.ask_to_stop()
@@ -235,7 +235,7 @@ class WorkerChild(Child):
             super().__init__(command, link, env=environ, pass_fds=[link_end, pulse_end])
         self.name = f"worker process {self.pid}"
         self.notices: set[Notice] = set()
-        self.is_connected = True  # to the supervisor
+        self.is_connected = True  # Whether its link is open. A beat's `is_connected` concerns the server.
         self.was_killed = False
         self._on_beat = on_beat
         self._beat: Beat | None = None
@@ -261,6 +261,7 @@ class WorkerChild(Child):
 
     @property
     def is_steady(self) -> bool:
+        """Whether it is working normally, so that the supervisor can poll less often."""
         is_working = self._beat is not None and self._beat.is_connected and not self.is_silent
         return is_working and self.is_connected and Notice.REPLACE not in self.notices
 

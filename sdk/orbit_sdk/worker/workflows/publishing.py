@@ -65,7 +65,8 @@ class ChildPublisher:
         self._credentials = credentials
         self._client = client
         self._creates_queues = False
-        # The name and priority of each App task that became a child, for `publish`.
+        # The name and priority of each App task that became a child. If such a child conflicts, `publish` tries it
+        # again without the priority.
         self.declared_priorities: set[tuple[str, int | None]] = set()
         self._lock = threading.Lock()
 
@@ -83,6 +84,7 @@ class ChildPublisher:
         return self._credentials.policy
 
     def create_missing_queues(self) -> None:
+        """From now on, create a child's queue if it does not exist and the credential may do so."""
         with self._lock:
             if self._client is not None and not self._creates_queues:
                 make_missing_queues(self._client)
@@ -121,6 +123,7 @@ class ChildPublisher:
             return _retry_until_known(lambda: self.client.submit_task(key, plain))
 
     def publish_all(self, items: Sequence[BatchItem]) -> list[str]:
+        """Submit the items, and return their task IDs in order. Raises BacklogFull."""
         task_ids: dict[int, str] = {}
         try:
             for first in range(0, len(items), BATCH_ITEMS_MAX):
@@ -146,14 +149,16 @@ class ChildPublisher:
                 raise result.error
 
     def _submit_together(self, items: Sequence[BatchItem]) -> Sequence[BatchItemResult] | None:
-        """Return None if the items must be submitted one at a time."""
+        """Submit the items as one batch. Return None if they must be submitted one at a time instead."""
         try:
             results = self.client.submit_tasks(items).items
         except InvalidRequest:  # too large for one batch, or one of them is invalid
             return None
+        # Only `publish` tries the forms in which older releases submitted a child.
         if any(result.error is not None and result.error.code == "IDEMPOTENCY_CONFLICT" for result in results):
             return None
-        # An item with an unknown outcome may have been accepted, and the caller needs its id. The batch is repeated.
+        # An item with an unknown outcome may have been accepted, and the caller needs its id. Raising OutcomeUnknown
+        # makes `_retry_until_known` repeat the batch.
         other_failures = [result for result in results if result.error and result.error.code not in full_errors.BY_CODE]
         if other_failures and other_failures[0].to_repeat:
             raise OutcomeUnknown(str(other_failures[0].error))
@@ -173,7 +178,7 @@ class ChildPublisher:
             return None
 
     def outcomes(self, task_ids: Sequence[str]) -> list[ChildOutcome] | None:
-        """Return None if a child, or its latest replay, has not ended."""
+        """Return how the children ended, or None if one of them, or its latest replay, has not ended."""
         return _retry_until_known(partial(self._read_outcomes, task_ids))
 
     def _read_outcomes(self, task_ids: Sequence[str]) -> list[ChildOutcome] | None:

@@ -46,7 +46,7 @@ class StepValues:
 
 
 def recorded_form(value: object) -> Any:
-    """Does not check that an annotation restores the value."""
+    """Return the value as it is recorded. Unlike `StepValues.store`, this does not check that it can be restored."""
     form = stored(value, "result")
     if form is not value and is_wrapped(form):
         return {_MARK: unwrapped(form)}

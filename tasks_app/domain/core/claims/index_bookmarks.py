@@ -21,7 +21,7 @@ _COLUMNS = "queue_id, lane, handler_ref, tier, dispatch_at"
 
 
 def current() -> IndexBookmarks | None:
-    """Returns None unless a long transaction keeps PostgreSQL from removing the index's dead rows."""
+    """Returns the bookmarks, or None unless a long transaction keeps PostgreSQL from removing the index's dead rows."""
     return bookmarks.place("task_to_claim", _scanned)
 
 
@@ -57,6 +57,7 @@ class IndexBookmarks:
             self._announced[queue_id].add(task_id)
 
     def place_announced(self, tx: Tx, queue_ids: Collection[str]) -> None:
+        """Reads where the announced tasks of these queues are in the index, and moves the bookmarks back to them."""
         with self._lock:
             task_ids = [task_id for queue_id in queue_ids for task_id in self._announced.pop(queue_id, ())]
         if not task_ids:
@@ -78,6 +79,8 @@ class IndexBookmarks:
         with reading() as tx:
             rows = tx.rows(_first_rows_sql(tx))
         with self._lock:
+            # A row that moves an old bookmark back is one that claims could not see. The old bookmarks are then
+            # replaced, because the new ones can also move forward.
             queues_with_missed_tasks = _include(self._starts, rows)
             starts: _Starts = {}
             _include(starts, [*rows, *self._placed])
@@ -107,7 +110,11 @@ def _include(starts: _Starts, rows: Iterable[Sequence[Any]]) -> set[str]:
 
 
 def _first_rows_sql(tx: Tx) -> str:
-    """Selects the first row of each queue, lane, handler and tier, reading a dead row at most once."""
+    """Selects the first row of each queue, lane, handler and tier, reading a dead row at most once.
+
+    From each row `f`, it jumps to the first with a higher lane, handler or tier. A queue is skipped if all its
+    unfinished tasks are running.
+    """
     next_group = (
         f"SELECT {_COLUMNS} FROM orbit_task{tx.dialect.force_index('task_to_claim')}"
         " WHERE queue_id = f.queue_id AND state = 'READY'{} ORDER BY lane, handler_ref, tier, dispatch_at LIMIT 1"

@@ -11,6 +11,8 @@ from tasks_app.states import AttemptState, TaskState
 
 
 class TaskUpdate(NamedTuple):
+    """New `columns` for a task, which are written only if it still has this state and fencing token."""
+
     state: TaskState
     fencing_token: int
     columns: dict[str, Any]

@@ -23,16 +23,19 @@ from tasks_app.instants import from_datetime, to_datetime
 from tasks_app.models import Ending, FailureWatch, Handler
 from tasks_app.states import FINAL_STATES, EventType
 
-_RENEWAL_INTERVAL: Final = timedelta(hours=1)
+_RENEWAL_INTERVAL: Final = timedelta(hours=1)  # A watch is written at most this often.
 _LIFETIME: Final = WATCH_PERIOD + _RENEWAL_INTERVAL
 _CACHE_SIZE_MAX: Final = 20_000
-_ABOVE_REFS: Final = 2**62
+_ABOVE_REFS: Final = 2**62  # greater than every `handler_ref`
 _COLUMNS: Final = ("ending_id", "namespace_id", "kind", "handler_ref", "task_id", "queue_id", "state", "revision")
+# A watch expires separately for each of these kinds. For settlements, it only keeps a sensitive task's payload.
 _EXPIRY_COLUMNS: Final = {EndingKind.FAILURE: "expires_at", EndingKind.SETTLEMENT: "settlements_expire_at"}
 _versions: dict[int, str] = {}  # by `handler_ref`. A handler's row never changes and is never deleted.
 
 
 class Listed(NamedTuple):
+    """An ending, as it is listed for a worker."""
+
     ending_id: str
     task_id: str
     handler: str
@@ -51,8 +54,8 @@ def watch(
 ) -> list[Listed]:
     """Renews the handlers' watches, and returns their oldest unconfirmed endings whose IDs follow `after`.
 
-    For the kind CELERY, `handlers` are those to leave out. The rest include the handlers that no worker has, whose
-    tasks can still end by being canceled.
+    For the kind CELERY, it returns the endings of all handlers except `handlers`. That includes handlers that no worker
+    has, because their tasks can still end by being canceled.
     """
     namespace_id, after = principal.namespace_id, after or ""
     if kind in _EXPIRY_COLUMNS:
@@ -61,6 +64,7 @@ def watch(
         # Older settlements are skipped: their follow-up tasks may have run, under idempotency keys that have expired.
         after = max(after, ids.id_floor(from_datetime(to_datetime(database_now_us()) - WATCH_PERIOD)))
     refs = sorted(Handler.objects.filter(namespace_id=namespace_id, handler__in=handlers).values_list("pk", flat=True))
+    # Each range of `handler_ref` excludes its end. For CELERY, they are the gaps between the skipped handlers.
     if kind is EndingKind.CELERY:
         ranges = [(below + 1, above) for below, above in pairwise([0, *refs, _ABOVE_REFS])]
     else:
@@ -80,7 +84,8 @@ def _select_range(tx: Tx, kind: EndingKind, queue_scope: Collection[str] | None,
     if queue_scope is not None:  # These are the stored IDs of queues, so they need no escaping.
         in_scope = " AND queue_id IN ('" + "', '".join(sorted(queue_scope)) + "')"
     handler = "(SELECT h.handler FROM orbit_handler h WHERE h.handler_ref = e.handler_ref)"
-    # Even one handler is a range: with `handler_ref = …`, PostgreSQL could use the primary key, and MariaDB would sort.
+    # Even one handler is given as a range. With `handler_ref = …`, PostgreSQL could read the primary key instead of
+    # this index, and MariaDB would sort the rows.
     return (
         f"SELECT ending_id, task_id, {handler} AS handler, state, revision, event_type"
         f" FROM orbit_ending e{tx.dialect.force_index('ending_to_follow')}"
@@ -99,7 +104,8 @@ def _keep_watching(namespace_id: str, handlers: Collection[str], column: str) ->
 
 
 def _renew(namespace_id: str, handlers: Collection[str], column: str, expires_at: int, tx: Tx) -> None:
-    rows = [(namespace_id, handler, 0) for handler in sorted(set(handlers))]  # 0 records no failures
+    # A new row's watch of failures starts as expired (0), because the caller may watch only settlements.
+    rows = [(namespace_id, handler, 0) for handler in sorted(set(handlers))]
     insert = insert_statement("orbit_failure_watch", ("namespace_id", "handler", "expires_at"), rows)
     tx.execute(*tx.dialect.insert_ignore(insert))
     FailureWatch.objects.filter(namespace_id=namespace_id, handler__in=handlers).update(**{column: expires_at})
@@ -138,7 +144,8 @@ def forget_failure(task_id: str) -> None:
 def record_statements(tx: Tx, events: Sequence[tuple[EventRow, int]], failed_ids: Collection[str]) -> list[Query]:
     """Returns the statements that record endings. They must run after the update of the tasks.
 
-    `events` are those of ended and UNKNOWN tasks, each with its `handler_ref`.
+    `events` are those of ended and UNKNOWN tasks, each with its task's `handler_ref`. `failed_ids` are the tasks that
+    have just ended without success.
     """
     statements = [_record_failures(tx, failed_ids)] if failed_ids else []
     rows = [

@@ -47,6 +47,7 @@ class ImmediateClaim:
         self._unconfirmed: ClaimOutcome | None = None  # the claim's outcome, kept in case the COMMIT gets no reply
 
     def flush(self, ledger: Ledger, new_tasks: Sequence[TaskRow]) -> set[str]:
+        """Flushes the ledger, with a claim if a turn is granted. Returns the IDs of the claimed tasks."""
         self.close()  # If an earlier try of the transaction was rolled back, it may still have the turn.
         self._turn = None if self._was_tried else _ask_for_turn(new_tasks)
         self._was_tried = True
@@ -107,7 +108,7 @@ def _claim_and_flush(ledger: Ledger, request: ClaimRequest) -> ClaimOutcome:
     try:
         outcome = claims.claim_alongside(ledger, request, Grants())
         ledger.flush()
-        claims.confirm(ledger.tx, outcome)
+        claims.confirm(ledger.tx, outcome)  # This checks the start rates again, just before the commit.
     except UNAVAILABLE_ERRORS:
         raise
     except Exception as error:

@@ -101,6 +101,7 @@ def calls(found: Iterable[Delivery]) -> Iterator[Call]:
 
 
 def _submissions_of(part: Iterable[Delivery]) -> dict[str, dict[str, Any]]:
+    """Return the submissions in the deliveries' outbox entries, by reference. An entry may have been deleted."""
     found = controls.find_entries([delivery.reference for delivery in part])
     rows = OutboxEntry.objects.using(entries.database()).filter(pk__in=[entry.pk for entry in found.values()])
     return {reference_of(key): decode(request) for key, request in rows.values_list("key", "request")}
@@ -112,7 +113,10 @@ def _running(node: Node) -> QuerySet[Delivery]:
 
 
 def _waiting(node: Node) -> QuerySet[Delivery]:
-    """Return the node's waiting tasks. To appear only once, they belong to their queue's first node by name."""
+    """Return the node's waiting tasks.
+
+    A queue's tasks are listed only for the first of its nodes by name, so that each task appears once.
+    """
     earlier_nodes = [other for other in nodes() if other.name < node.name]
     queues = node.queues.difference(*(other.queues for other in earlier_nodes))
     return visible(deliveries.waiting()).filter(queue__in=queues).order_by("starts_at")
@@ -159,7 +163,10 @@ def _listed_as(delivery: Delivery, node: Node) -> str:
 
 
 def _describe(call: Call, node: Node, arguments: dict[str, Any]) -> dict[str, Any]:
-    """Follow Celery's `Request.info()`, but omit a sensitive task's arguments."""
+    """Describe a call as Celery's `Request.info()` does, but omit a sensitive task's arguments.
+
+    `arguments` are those of the inspect command. With Celery's `safe`, the call's arguments are given as their reprs.
+    """
     delivery, message = call.delivery, call.message
     is_running = _listed_as(delivery, node) == "active"
     started_at, pid = node.in_hooks.get(delivery.reference, (delivery.starts_at, delivery.pid))
@@ -221,6 +228,7 @@ def _conf(node: Node, arguments: dict[str, Any]) -> dict[str, object]:
 
 
 def _masked(value: object) -> object:
+    """Return a setting's value with the address of each URL masked. Mask a value of an unknown type as a whole."""
     if isinstance(value, str):
         scheme, separator, address = value.partition("://")
         if not address:

@@ -25,7 +25,7 @@ _CANVAS = ("chain", "chord", "callbacks", "errbacks")
 
 @contextmanager
 def concealing(request: Request) -> Iterator[None]:
-    """Use this to run the project's code or store the result."""
+    """Mask the request's secret arguments during the block, which runs the project's code or stores the result."""
     secrecy = request.message.properties.get(SECRECY)
     # If the sender did not know the task's options, only `masks_logging()` shows that it is sensitive.
     if secrecy == Secrecy.SENSITIVE or masks_logging():
@@ -33,7 +33,7 @@ def concealing(request: Request) -> Iterator[None]:
         logging.getLogger("celery.app.trace").addFilter(_mask_data)
         values = {value for arguments, _ in _calls(request) for value in values_in(arguments)}
         with (
-            passing_on(request.request_dict),
+            passing_on(request.request_dict),  # The retries and replacements that the block sends get the same secrecy.
             also_masking(values, in_logging=True),
             internals.intercepting_storage(request.task.backend, _store, prepare_exception=_prepare_exception),
         ):
@@ -46,6 +46,8 @@ def concealing(request: Request) -> Iterator[None]:
 
 
 def concealed[**P, T](function: Callable[Concatenate[Request, P], T]) -> Callable[Concatenate[Request, P], T]:
+    """Decorate a function to run inside `concealing`, with the request's tenant active if possible."""
+
     @wraps(function)
     def call(request: Request, /, *args: P.args, **kwargs: P.kwargs) -> T:
         with concealing(request), tenants.activated_if_possible(request):

@@ -67,7 +67,7 @@ DISCONNECT_SECONDS = 3.0  # how long a forced exit waits for the worker to stop
 class Worker(Controller):
     """`app.Worker` of an app whose broker is Orbit. Celery's constructor sets the attributes for the flags."""
 
-    has_celery_defaults = True
+    has_celery_defaults = True  # It imitates Celery where `manage.py orbit` behaves differently.
 
     def __init__(self, app: Celery | None = None, hostname: str | None = None, **options: Any) -> None:
         app = app or self.app  # Celery sets `app` on the class.
@@ -242,6 +242,7 @@ class _Service(orbit.Command):
             yield
 
     def _on_node_output(self, line: str) -> None:
+        """Print a line of the server's output, and copy it to the `--logfile` at the level that it names."""
         if self._controller.log_file.path:
             match = _NODE_LEVEL.search(line)
             level = match[1].upper() if match else "WARNING"
@@ -252,6 +253,7 @@ class _Service(orbit.Command):
         self._has_node_failed = True
 
     def _keeps_running(self, worker: ExtensibleWorker) -> bool:
+        """Return whether the worker still runs, and limit its drain if the server has failed."""
         # A warm shutdown has no time limit, so it would wait forever to report results to a server that has failed.
         if self._has_node_failed and worker.is_draining and not worker.running:
             worker.drain_within(LAST_REPORTS_SECONDS)
@@ -305,6 +307,7 @@ def _name_of(pool: type) -> str:
 
 @contextmanager
 def _exiting_on_errors(log_file: LogFile) -> Iterator[None]:
+    """Turn an error of the configuration or the database into a one-line message and an exit status."""
     with log_file.recording_crash():
         try:
             with database_errors_in_one_line(CommandError, OperationalError, InterfaceError), orbit.command_errors():
@@ -331,15 +334,15 @@ class Stops:
         self._received: dict[int, DuplicateFilter] = {}  # Signals differ in meaning, so each has its own filter.
 
     def install(self) -> None:
-        """The worker must already be running."""
+        """Install the signal handlers. The worker must already be running."""
         numbers = [*STOP_SIGNALS, signal.SIGQUIT]
         # SIGHUP restarts the worker. A terminal also sends it when it closes, which must not cause a restart.
         if not os.isatty(1):
             numbers.append(signal.SIGHUP)
         for number in numbers:
             signal.signal(number, self._handle)
-        install_cry_handler()
-        install_rdb_handler()
+        install_cry_handler()  # Celery's dump of all stacks, on SIGUSR1
+        install_rdb_handler()  # Celery's remote debugger, on SIGUSR2
 
     @property
     def is_requested(self) -> bool:

@@ -31,8 +31,8 @@ def enqueue(backend: SendsToOrbit, task: DjangoTask, args: Sequence[Any], kwargs
     with masking([args, kwargs], when=bool(options.sensitive)), ExitStack() as stack:
         with as_invalid_task(task):
             scope = tenants.current_scope(backend.options)
-            # A follow-up task is enqueued by a worker's background job, where no tenant is active. Key functions and
-            # signal receivers are the project's code, and may need the tenant.
+            # `is_following()` is true while a worker's background job enqueues a follow-up task. No tenant is active
+            # there, but key functions and signal receivers are the project's code, and may need one.
             if tenants.is_following() and (options.depends_on_arguments or signals.has_receivers("task_enqueued")):
                 stack.enter_context(tenant_activation.activated(backend.options, scope.tenant))
             calls = _Calls(backend, task, options, scope)
@@ -55,7 +55,10 @@ def enqueue_many(backend: SendsToOrbit, task: DjangoTask, arguments: Calls) -> l
 
 
 class _Calls:
-    """The calls of one `enqueue()` or `enqueue_many()`. The outbox is imported late, because it needs the models."""
+    """The calls of one `enqueue()` or `enqueue_many()`, and their results.
+
+    The outbox is imported lazily, because it needs the models.
+    """
 
     def __init__(self, backend: SendsToOrbit, task: DjangoTask, options: TaskOptions, scope: Scope) -> None:
         self._backend = backend
@@ -67,20 +70,25 @@ class _Calls:
         self.results: list[OrbitTaskResult] = []
 
     def add(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        """Check a call, and prepare its submission and its result. Nothing is sent yet."""
         task = self._task
-        # After this round trip, keys are derived from what the task will receive.
+        # The arguments are encoded as JSON, and `result_of_call` decodes them again. So from here on, `args` and
+        # `kwargs` are what the task will receive, and the keys are derived from that. The result's ID is set later.
         as_given = encoded(task, Call(list(args), dict(kwargs), task.priority))
         result = building.result_of_call(task, "", as_given, self._backend.alias)
         args, kwargs = result.args, result.kwargs
         submissions.check_arguments(task, self._backend, args, kwargs)
+        # The first two arguments are for the task's key function. The third is the call's content, from which a
+        # workflow may derive the key.
         key, is_new = self._builder.key(args, kwargs, (args, kwargs), for_outbox=self._uses_outbox)
         reference = reference_of(key) if self._uses_outbox else None
         call = Call(args, kwargs, task.priority, reference)
-        payload = (encoded(task, call) if as_given.typed else call).as_payload()  # `typed` lists non-JSON arguments.
+        # `typed` lists the arguments that are not plain JSON. Only a call that has some must be encoded again.
+        payload = (encoded(task, call) if as_given.typed else call).as_payload()
         template = self._builder.template(args, kwargs)
         if self._uses_outbox and not self._outgoing:  # Later calls differ only in keys, which are checked already.
             check_submission(template)
-        update_result(result, id=reference or "")
+        update_result(result, id=reference or "")  # Without the outbox, `_note_accepted` sets the task's ID.
         building.set_tags(result, template.tags)
         self._outgoing.append(Outgoing(key, is_new, template, payload))
         self.results.append(result)
@@ -108,6 +116,7 @@ class _Calls:
         return submissions.definition_of(self._task, self._options)
 
     def _note_written(self, written: Written) -> None:
+        """Update the results. If an `earlier` entry already had a call's key, the result describes that entry."""
         for result, earlier in zip(self.results, written.earlier, strict=True):
             update_result(result, enqueued_at=written.created_at if earlier is None else earlier.created_at)
             result.metadata["orbit_state"] = "PENDING" if earlier is None else str(earlier.state)
@@ -119,6 +128,7 @@ class _Calls:
         for result, call, accepted in zip(self.results, self._outgoing, receipts, strict=True):
             update_result(result, id=accepted.task_id, enqueued_at=building.project_time(accepted.receipt.created_at))
             result.metadata.update(task_id=accepted.task_id)
+            # The call may have joined another call's task. With its reference, a cancel can withdraw only this call.
             if accepted.deduplicated and call.template.unique_key is not None:
                 result.metadata.update(call=reference_of(call.key))
             if accepted.task is not None:

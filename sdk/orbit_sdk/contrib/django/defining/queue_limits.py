@@ -63,7 +63,7 @@ LIMIT_NAMES = tuple(_READERS)
 
 
 def apply_limits(client: OrbitClient, declared: Mapping[str, Limits], report: Callable[[str], None]) -> None:
-    """This is safe to repeat, and to run in several processes."""
+    """Create the declared queues, and set their limits. This is safe to repeat, and to run in several processes."""
     queue_by_name: dict[str, Queue] = {}
     for name, limits in declared.items():
         try:
@@ -108,6 +108,7 @@ def _create(client: OrbitClient, name: str, limits: Limits) -> Queue:
 
 
 def _update(client: OrbitClient, queue: Queue, limits: Limits) -> list[str]:
+    """Set the queue's limits, and return a description of each change."""
     while True:
         changes = {name: limit for name, limit in limits.items() if getattr(queue, name) != limit}
         if not changes:

@@ -34,7 +34,10 @@ def _signals(name: str) -> Iterator[Signal]:
 
 
 def _send_robust(signal: Signal, sender: type, task_result: compat.TaskResult) -> None:
-    """Without the savepoints, a receiver's failed query would make the caller's transaction roll back silently."""
+    """Send the signal inside a savepoint of each open transaction.
+
+    Otherwise a receiver's failed query would make the caller's transaction roll back silently.
+    """
     if count_receivers(signal) <= 1:  # Django's own receiver makes no query.
         signal.send_robust(sender, task_result=task_result)
         return

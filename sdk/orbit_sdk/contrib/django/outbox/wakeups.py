@@ -1,7 +1,8 @@
 """Wakes a relay when a transaction that wrote to the outbox has committed. A failure is only logged.
 
 A datagram reaches a relay on the same machine, and PostgreSQL's notification one on any machine. After a notification,
-a process skips further ones for a short *silence*, during which the relay polls.
+a process skips further ones for a short *silence*, during which the relay polls. The silence is `LONE_SECONDS`, or
+longer if the process commits in quick succession.
 """
 
 import hashlib
@@ -23,7 +24,7 @@ from orbit_sdk.contract.outbox.wakeups import IS_SUPPORTED, socket_address, wake
 from orbit_sdk.worker.internals.django import runs_commit_hooks
 
 _log = logging.getLogger("orbit_sdk.outbox")
-STREAM = "stream"  # the payload with which a busy sender announces a longer silence
+STREAM = "stream"  # the payload of a notification that announces the longer silence
 REFUSED_SECONDS = 60.0  # the pause after a failed NOTIFY, because each failure is logged and may wait for a lock
 
 _throttles: defaultdict[tuple[str, str], notifications.Throttle] = defaultdict(notifications.Throttle)
@@ -60,7 +61,10 @@ def wake_relay_on_commit(using: str, destination: str) -> None:
 
 
 def _wake(connection: BaseDatabaseWrapper, destination: str) -> None:
-    """Wake the relay. Every write registers this, as a savepoint's rollback drops callbacks, but only one notifies."""
+    """Wake the relay, with at most one notification for each commit and destination.
+
+    Every write registers this callback, because the rollback of a savepoint would drop an earlier write's.
+    """
     if IS_SUPPORTED:
         wake_relay(address_of(connection.settings_dict, destination))
     # Inside a transaction, NOTIFY would wait for the next commit.
@@ -87,7 +91,6 @@ def _notify(connection: BaseDatabaseWrapper, destination: str) -> None:
 
 
 def uses_notifications(connection: BaseDatabaseWrapper) -> bool:
-    # Without TASKS, no relay listens. The backends share the outbox, so any of them can turn notifications off.
     if connection.vendor != "postgresql":
         return False
     backends = getattr(settings, "TASKS", None)
@@ -98,6 +101,7 @@ def uses_notifications(connection: BaseDatabaseWrapper) -> bool:
         for backend in backends.values()
         if isinstance(backend, dict) and "BACKEND" in backend
     ]
+    # Without a backend, no relay listens. The backends share the outbox, so any of them can turn notifications off.
     return bool(options_of_backends) and all(options.get("NOTIFY", True) for options in options_of_backends)
 
 

@@ -49,7 +49,7 @@ _TASK_COLUMNS = (
     *("retry_mode", "initial_backoff_ms", "max_backoff_ms", "multiplier", "policy", "is_sensitive", "erased_at"),
     *("retry_on_request", "tags", "sequence_continues", *STORED_OPTIONS),
 )
-# by column
+# The alias of the table in `_TASK`, for each column that is not in the task's own row.
 _JOINED_TABLES = {"handler": "h", "handler_version": "h", "resource_key": "k", "policy": "n"}
 _SELECTED = ", ".join(f"{_JOINED_TABLES.get(name, 't')}.{name}" for name in _TASK_COLUMNS)
 _TASK = f"""
@@ -77,6 +77,7 @@ _NAMESPACE_ID = """(
     JOIN {orbit}orbit_application a ON a.application_id = own.application_id WHERE a.name = %s AND own.name = %s
 )"""
 _HANDLER_REFS = f"SELECT handler_ref FROM {{orbit}}orbit_handler WHERE namespace_id = {_NAMESPACE_ID}"
+# `found` is the subquery of `cancelable_with_tag`.
 _PARENT_ID = "(SELECT t.parent_task_id FROM {orbit}orbit_task t WHERE t.task_id = found.task_id)"
 
 Row = dict[str, Any]
@@ -84,7 +85,10 @@ _MYSQL_OPTIONS = {"isolation_level": "read committed", "charset": "utf8mb4"}  # 
 
 
 class StoredTasks:
-    """Reads the tasks of one namespace. If it finds none, it returns None, because these may be the wrong tables."""
+    """Reads the tasks of one namespace.
+
+    A method that finds no task returns None instead of an empty result, because these may be the wrong tables.
+    """
 
     def __init__(self, tables: OrbitTables, application: str, namespace: str) -> None:
         self._tables = tables
@@ -123,13 +127,14 @@ class StoredTasks:
         return [_found_task(row, attempts_by_task[row["task_id"]], row["reference"]) for row in rows]
 
     def cancelable_with_tag(self, tag: str) -> dict[str, str | None] | None:
-        # `_matching_ids` ignores the search's limit. `shared` has the debounced or unique tasks that lack the tag, but
-        # do the work of a call that has it.
+        """Return the tasks that a cancel by this tag would reach, in the form of `TaskReader.cancelable_with_tag`."""
+        # `_matching_ids` ignores the search's own limit, and None means no limit.
         query = self._matching_ids(TagSearch(tag, limit=0, states=CANCELABLE), "ASC", None)
         if query is None:
             return None
         sql, values = query
         rows = self._tables.rows(f"SELECT found.task_id, {_PARENT_ID} AS parent_id FROM ({sql}) found", *values)
+        # These debounced or unique tasks may lack the tag, but do the work of a call that has it.
         shared = self._select(shared_tasks_sql(_NAMESPACE_ID, "{orbit}"), [*self._names, tag])
         parent_ids = {row["task_id"]: row["parent_id"] for row in rows}
         return with_shared_tasks(parent_ids, [task_id for task_id, _ in shared]) or None
@@ -168,6 +173,7 @@ class StoredTasks:
         return rows[0]["database_id"] if rows else None
 
     def _find(self, select: str, task_id: str) -> Row | None:
+        """Run `select` for the task with this ID, or else with this reference."""
         rows = self._rows_with(select, "task_id", task_id)
         if rows:
             return rows[0]

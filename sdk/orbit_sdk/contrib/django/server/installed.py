@@ -90,6 +90,7 @@ def server_environment(node: NodeOptions, port: int) -> dict[str, str]:
 
 
 def invalid_settings(node: NodeOptions) -> list[str]:
+    """Run the server's check of its settings, and return the lines of its complaint, if any."""
     environ = server_environment(node, node.port)
     command = [_python(node), *_VALIDATOR]
     process = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)  # noqa: S603
@@ -149,6 +150,7 @@ def _python_environment(node: NodeOptions) -> dict[str, str]:
 
 
 def _import_path() -> dict[str, str]:
+    """Return the PYTHONPATH that the server needs, if any. Raises ServerNotInstalled if it cannot be found."""
     # A server that is not installed is found if this virtual environment is directly inside a checkout of Orbit.
     if importlib.util.find_spec("orbit_project") is not None:
         return {}
@@ -186,6 +188,7 @@ def inherited_environment() -> dict[str, str]:
 
 
 def isolated_environment() -> dict[str, str]:
+    """Return the environment for a server that has its own Python, and must not import the project's packages."""
     return {name: value for name, value in inherited_environment().items() if name not in _IMPORT_VARIABLES}
 
 
@@ -199,5 +202,6 @@ def _is_for_project(folder: Path) -> bool:
     if any(folder.match(agent) for agent in _AGENT_FOLDERS):
         return True
     # Heroku and some launchers add the project's own folder, whose modules could shadow the server's.
+    # It stays if it has the server's own code, or a `sitecustomize` module.
     is_needed = any(os.path.exists(folder / name) for name in ("orbit_project", "sitecustomize.py"))
     return os.path.exists(folder / "manage.py") and not is_needed

@@ -52,6 +52,7 @@ class RecordPruner:
             poll(stopping, check_if_holding_lease, "delete old completion records")
 
     def check(self, stopping: threading.Event) -> float:
+        """Delete the obsolete records, except during a pause, and return the seconds until the next check."""
         if time.monotonic() >= self._revisit_at:
             for _ in self.delete_batches():
                 if stopping.is_set():
@@ -62,6 +63,7 @@ class RecordPruner:
         return job_name("pruning", self._client.credentials, _written_databases())
 
     def delete_batches(self) -> Iterator[int]:
+        """Delete the obsolete records, and yield the number in each batch."""
         for alias in filter(has_records, _written_databases()):
             old_records = CompletionRecord.objects.using(alias).filter(used_at__lt=timezone.now() - AGE_MIN)
             for queue_id, handler in old_records.values_list("queue_id", "handler").distinct():

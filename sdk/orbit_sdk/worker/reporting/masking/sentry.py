@@ -16,7 +16,7 @@ Item = dict[str, Any]  # an event, a breadcrumb, a span, a log line or a metric
 _EVENT_HOOKS = ("before_send", "before_breadcrumb")
 _OTHER_HOOKS = ("before_send_transaction", "before_send_span", "before_send_log", "before_send_metric")
 _OWN_TABLES = ("orbit_outbox_", "orbit_celery_")  # the prefixes of Orbit's tables in the project's database
-_SENT = "_orbit_sent_to_sentry"
+_SENT = "_orbit_sent_to_sentry"  # the attribute that marks an exception as reported
 # In these members the program chooses the keys, so those are masked too.
 _DATA = {"attributes", "data", "extra", "params", "request", "tags", "user"}
 # Sentry needs these members unmasked, even if an argument happens to be "error" or 2027.
@@ -28,6 +28,7 @@ _STRUCTURE = {
 
 
 def install() -> None:
+    """Mask every kind of item, for a process that runs sensitive tasks."""
     _wrap(*_EVENT_HOOKS, *_OTHER_HOOKS)
 
 

@@ -43,7 +43,7 @@ Callback = Callable[[], object]
 
 _OUTBOX_METHODS = ("enqueue", "enqueue_many", "delay", "apply_async", "cancel", "signal")
 _WITHOUT_EFFECT = (str, int, float, list, dict, len, timedelta, timezone.now)
-# Orbit's own callbacks, such as the relay's wake-up, run late but postpone nothing.
+# Orbit's own callbacks, such as the relay's wake-up, run late. The rows of early callbacks do not wait for them.
 _OWN_MODULES = ("orbit_sdk.contrib.django.outbox.wakeups", "orbit_sdk.contrib.celery.outgoing.transactions")
 _RAISED = "an on_commit callback raised %s"
 _CAN_BE_LOST = (
@@ -117,6 +117,7 @@ class Callbacks:
             self._ctx.log.error(_RAISED, type(error).__name__, exc_info=error)
 
     def _call_late(self, callback: Callback) -> None:
+        """Run a callback after the commit. Log its error, and warn if it has written to the outbox."""
         has_written = False
 
         def watch(execute: Callable[..., object], sql: object, *others: object) -> object:

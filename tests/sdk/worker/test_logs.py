@@ -40,6 +40,14 @@ def test_lines_of_a_handler_arrive_before_its_report(node: FakeNode, worker: Wor
     assert kinds.index("Log") < kinds.index("Finish")
 
 
+def test_an_exception_that_is_given_as_a_tuple_is_logged(node: FakeNode, worker: Worker) -> None:
+    exc_info = (KeyError, KeyError("earlier"), None)
+
+    report = run(node, worker, lambda ctx, payload: ctx.log.error("not found", exc_info=exc_info))
+
+    assert node.logs[report.attempt_id].splitlines()[-1] == "KeyError: 'earlier'"
+
+
 def test_a_server_that_wants_no_logs_gets_none(node: FakeNode, worker: Worker) -> None:
     node.log_bytes_max = None
 

@@ -1,7 +1,6 @@
 """Collects a handler's log lines for its task's admin page, from `ctx.log` and optionally from `logging`."""
 
 import logging
-import sys
 import traceback
 from collections import deque
 from collections.abc import Callable, Mapping, MutableMapping
@@ -12,6 +11,7 @@ from typing import Any
 
 from orbit_sdk.contract.limits import LOG_BYTES_MAX
 from orbit_sdk.encoding.safe_text import printable
+from orbit_sdk.worker.reporting.masking.log_records import error_in
 from orbit_sdk.worker.reporting.masking.scopes import masked
 from orbit_sdk.worker.reporting.observers import errors_printed
 
@@ -26,12 +26,6 @@ def _line(level: int, message: str, error: BaseException | None = None) -> str:
     timestamp = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%f}"[:-3]  # in milliseconds
     text = f"{timestamp}Z {logging.getLevelName(level)} {masked(message)}"
     return printable(text) + "\n"
-
-
-def _exception_of(exc_info: object) -> BaseException | None:
-    if isinstance(exc_info, BaseException):
-        return exc_info
-    return sys.exc_info()[1] if exc_info else None
 
 
 # This is `ctx.log`. It passes every record to `logging`, and writes those from INFO upward to the task's log too.
@@ -49,7 +43,7 @@ class ContextLog(logging.LoggerAdapter[logging.Logger]):
 
     def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
         if level >= logging.INFO:
-            error = _exception_of(kwargs.get("exc_info"))
+            error = error_in(kwargs.get("exc_info"))
             with errors_printed("writing to the task's log"), self._masking():
                 try:
                     message = logging.LogRecord(_OWN_LOGGER, level, "", 0, msg, args, None).getMessage()

@@ -34,7 +34,7 @@ class _MaskedRecords:
 
     def __call__(self, *args: Any, **kwargs: Any) -> logging.LogRecord:
         record = self._create(*args, **kwargs)
-        error = _error_in(record.exc_info)
+        error = error_in(record.exc_info)
         mask = mask_for(error)
         if mask is None:
             return record
@@ -78,7 +78,7 @@ class _MaskedProcessor:
     is_renderer: bool
 
     def __call__(self, logger: Any, method: str, event: Any) -> Any:
-        mask = mask_for(_error_in(event.get("exc_info"))) if isinstance(event, dict) else None
+        mask = mask_for(error_in(event.get("exc_info"))) if isinstance(event, dict) else None
         if mask is not None:
             event = _masked_exception(event, mask)
             if self.is_renderer:
@@ -87,7 +87,7 @@ class _MaskedProcessor:
 
 
 def _masked_exception(event: dict[Any, Any], mask: Mask) -> dict[Any, Any]:
-    error = _error_in(event.get("exc_info"))
+    error = error_in(event.get("exc_info"))
     return event if error is None else {**event, "exc_info": masked_exc_info(error, mask)}
 
 
@@ -99,7 +99,7 @@ def _masked_values(event: dict[Any, Any], mask: Mask) -> dict[Any, Any]:
     return masked
 
 
-def _error_in(exc_info: object) -> BaseException | None:
+def error_in(exc_info: object) -> BaseException | None:
     match exc_info:
         case (BaseException() as error) | (_, BaseException() as error, _):
             return error

@@ -23,8 +23,9 @@ def require_open_step(principal: Principal, task_id: str, name: str | None) -> N
         raise FailedPrecondition.about("step.name", "must be the open step", message, step=None)
     if step.name != name:
         message = "the task has no open step with that name"
-        if principal.may(Action.TASKS_READ):
-            message += f"; the open step is {json.dumps(step.name, ensure_ascii=False)}"
+        if not principal.may(Action.TASKS_READ):
+            raise FailedPrecondition.about("step.name", "must be the open step", message)
+        message += f"; the open step is {json.dumps(step.name, ensure_ascii=False)}"
         raise FailedPrecondition.about("step.name", "must be the open step", message, step=step.name)
 
 

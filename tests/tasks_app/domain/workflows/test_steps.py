@@ -240,6 +240,7 @@ def test_a_wrong_step_name_is_answered_with_the_open_step_if_the_caller_may_read
     with f.refused(FailedPrecondition) as raised:
         f.reconcile(caller, task_id, Decision.CONTINUE, step="chrage")
     assert raised.value.message == f"the task has no open step with that name{advice}"
+    assert raised.value.details[0].get("step") == ("charge" if may_read else None)
 
 
 def test_continue_without_an_open_step_names_the_other_decisions(tenant: Tenant):

@@ -311,7 +311,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
             form = self.build_form(request, admin_action, data=request.POST, target=target)
         else:
             form = self._fresh_form(request, admin_action, target)
-        if form.is_valid() and "preview" not in request.POST:
+        if form.is_valid():
             return self._act(request, admin_action, form)
         return self._action_page(request, admin_action, form)
 
@@ -412,7 +412,7 @@ class CreatingAdmin(OrbitModelAdmin):
             # A link can prefill the form, but must not set its idempotency `key` or `seen`.
             initial = {name: value for name, value in request.GET.items() if name not in ("key", "seen")}
             form = form_class(initial=initial, request=request)
-        if form.is_valid() and "preview" not in request.POST:
+        if form.is_valid():
             return self._create(request, admin_action, form)
         return self._create_page(request, admin_action, form)
 

@@ -4,11 +4,12 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from orbit_sdk import AlreadyExists, AsyncOrbitClient, FailedPrecondition, NotFound, OrbitClient, RevisionConflict
-from orbit_sdk.errors import UpstreamFailed
+from orbit_sdk.errors import InvalidRequest, UpstreamFailed
 from tests.lifecycle_app.world import World
 
 pytestmark = pytest.mark.slow
@@ -114,3 +115,12 @@ class TestVerbs:
         assert tombstone.delete_operation_id == deleting.delete_operation_id
         assert gids(sdk, state="SUBMITTED") == [2]
         world.assert_sound()
+
+
+@pytest.mark.parametrize("requester", ["..", ".", "a/../.."])
+@pytest.mark.parametrize("method", [OrbitClient.add_favorite, OrbitClient.remove_favorite])
+def test_a_requester_cannot_turn_a_favorite_into_a_request_for_the_operation(method, requester):
+    with OrbitClient("http://127.0.0.1:1", "token") as sdk, mock.patch.object(OrbitClient, "call") as call:
+        with pytest.raises(InvalidRequest, match="requester"):
+            method(sdk, 1, requester)
+        call.assert_not_called()

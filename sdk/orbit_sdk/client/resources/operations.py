@@ -75,4 +75,7 @@ def _operation_path(gid: int, suffix: str = "") -> str:
 
 
 def _favorite_path(gid: int, requester: str) -> str:
+    # HTTP clients and proxies resolve these segments, so removing the favorite of ".." would delete the operation.
+    if not {".", ".."}.isdisjoint(requester.split("/")):
+        raise InvalidRequest("requester", 'must not be "." or "..", or contain either between slashes')
     return _operation_path(gid, f"/favorites/{quote(requester, safe='')}")

@@ -22,7 +22,7 @@ try:
 except ConfigurationError as error:
     sys.stderr.write(f"orbit: invalid settings; nothing was started\n{error}\n")
     raise SystemExit(2) from None
-# This is not part of `load`, which `manage.py check` also runs on a project's web machines. They need no driver.
+# `load` does not check this, because a user's Django project also calls it, on web machines that need no driver.
 if problem := driver_problem([ORBIT.database_url, *(outbox.database for outbox in ORBIT.outboxes)]):
     sys.stderr.write(f"orbit: no database driver; nothing was started\n{problem}\n")
     raise SystemExit(2)

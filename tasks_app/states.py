@@ -47,7 +47,7 @@ class Lane(models.IntegerChoices):
     A SCHEDULED task is OPEN if it was delayed on purpose, and in BACK_OFF if it was tried before.
     """
 
-    OPEN = 0, "open"  # no resource key
+    OPEN = 0, "open"  # for a READY task: it has no resource key
     KEYED = 1, "open, with a resource key that has a free permit"
     HELD = 2, "held: its resource key has no free permit"
     YIELDED = 3, "yielded: to be seen again at `visible_at`"

@@ -219,7 +219,7 @@ def _of_tasks(tx: Tx, after: str, task_ids: Collection[str], columns: str, condi
     """Uses the index by task, so that other tasks' events cost nothing and count towards no limit."""
     hint = tx.dialect.force_index("event_of_task")
     select = f"SELECT -1, {columns} FROM orbit_event e{hint} WHERE {condition}"
-    if hint:
+    if hint:  # The database has index hints, unlike PostgreSQL.
         return f"{select} AND e.event_id > %s AND e.task_id IN ({placeholders(task_ids)})", [after, *task_ids]
     # With old statistics, PostgreSQL would prefer the primary key. Only `event_of_task` can serve this range, and
     # `OFFSET 0` keeps the planner from making it a join.

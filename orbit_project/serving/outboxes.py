@@ -91,8 +91,8 @@ class Outbox:
     def __init__(self, config: OutboxConfig) -> None:
         database = database_settings(config.database, base=_base_of(config))
         if config.database.engine != "sqlite":
-            # Every statement commits by itself, so the level changes no result. Unlike READ COMMITTED, it also works
-            # on a server with binlog_format=STATEMENT.
+            # Every statement commits by itself, so the isolation level changes no result. Unlike READ COMMITTED, this
+            # one also works on a server with binlog_format=STATEMENT.
             database["OPTIONS"]["isolation_level"] = "repeatable read"
         self._databases = ConnectionHandler({"default": {**database, "BELONGS_TO_PROJECT": True}})
         self._table = OutboxTable(lambda: self.connection, _MAIN_DESTINATION, lambda: datetime.now(UTC))
@@ -184,6 +184,7 @@ def _reconsidered(principal: Principal, queue_ids: dict[str, str], row: Row, ans
     """Take back a refusal if the queue was only just deleted, or if the key's task is the same call in another form."""
     if row.request is None:
         return answer
+    # `queue_ids` was read before the delivery, so a queue that is still in it was deleted in between.
     if answer.queue_is_deleted and queue_of(row.request) in queue_ids:
         return Answer(Status.WAITING)  # The next round creates the queue again.
     if answer.code == "IDEMPOTENCY_CONFLICT":

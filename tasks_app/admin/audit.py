@@ -63,7 +63,7 @@ class ActorKindFilter(admin.SimpleListFilter):
         if self.value() not in ActorKind.values:
             return queryset
         if self.value() in (ActorKind.USER, ActorKind.COMMAND):
-            mark_indexed(request)
+            mark_indexed(request)  # An index serves this filter, so the list need not limit the rows that it scans.
         return queryset.filter(actor_kind=self.value())
 
 

@@ -99,6 +99,7 @@ class FeedEntryKind(models.TextChoices):
     OPERATION = "OPERATION"  # a status change in the lifecycle app
 
 
+# With these rows, the feed detects a reader that has missed a deleted entry.
 class FeedPruning(models.Model):
     """The latest entries of one kind and queue that retention has deleted from a namespace's feed."""
 

@@ -130,8 +130,8 @@ def _wait_for_admission(parent: Parent, setup: dict[str, Any]) -> CopyGuard:
     """Reports the database to the parent and waits for its answer. Returns the guard against copies, to install."""
     is_production = "tenant" in setup
 
-    # With `adopts`, the database gets the fingerprint by which its copies are detected. A development database gets
-    # none, so that developers can copy their folder.
+    # With `adopts`, the database gets its own fingerprint (not the outbox's), by which its copies are detected. A
+    # development database gets none, so that developers can copy their folder.
     guard = CopyGuard(setup.get("old_keys", ()), adopts=is_production)
     own_id = database_id()
     is_copy = guard.is_copy()

@@ -74,9 +74,10 @@ def follow(
     cause: Cause,
     may_pass: tuple[type[Exception], ...] = (),
 ) -> bool:
-    """Submit the follow-up task of `cause`, if any. Return False to leave an unknown task to another worker.
+    """Submit the follow-up task of `cause`, if any.
 
-    Errors in `may_pass` are temporary, and are raised for a retry.
+    Returns False if this App does not define the cause's task, which leaves it to another worker. Errors in `may_pass`
+    are temporary, and are raised for a retry.
     """
     of_version = (task for task in app.tasks.values() if task.version == cause.handler_version)
     task = next((task for task in of_version if cause.handler in task.names), None)

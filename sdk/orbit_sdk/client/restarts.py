@@ -52,7 +52,7 @@ class RestartRetries:
         self._call = call
         self._url = url
         self._timeout = timeout
-        self.was_closed = was_closed
+        self.was_closed = was_closed  # whether the client has been closed
         self._began_at = time.monotonic()
         self._backoff: RetryBackoff | None = None
 
@@ -60,6 +60,7 @@ class RestartRetries:
         _outages.pop(self._url, None)
 
     def delay_after(self, error: OrbitError) -> float:
+        """Return the seconds to wait before a retry, or raise `error` if there must be none."""
         if not _suggests_restart(error):
             if isinstance(error, ApiError):
                 self.record_answer()

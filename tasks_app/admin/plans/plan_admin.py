@@ -171,6 +171,7 @@ class PlanAdmin(CreatingAdmin):
         return TemplateResponse(request, "orbit/plan_times.html", {"preview": preview(request.GET, plan)})
 
     def complete(self, rows: list[Any]) -> None:
+        """Adds the active version's schedule to the plans of a list's page."""
         active = PlanVersion.objects.filter(plan__in=rows, version=F("plan__active_version"))
         texts = dict(active.values_list("plan_id", "definition"))
         for plan in rows:

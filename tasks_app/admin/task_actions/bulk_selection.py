@@ -193,7 +193,6 @@ class BulkSelectionPages(OrbitModelAdmin):
         return self._confirmation(request, listing, form, selection)
 
     def _select(self, request: HttpRequest, listing: KeysetChangeList, verb: BulkVerb) -> HttpResponse:
-        """Reads the tasks that match now, and renders their confirmation page."""
         user = operator_of_request(request).name
         key = str(uuid.uuid4())
         now_us = database_now_us()
@@ -214,7 +213,7 @@ class BulkSelectionPages(OrbitModelAdmin):
     ) -> QuerySet[Task]:
         """Returns the tasks that `verb` applies to, filtered by namespace or queue so that an index can be used."""
         action = _ACTIONS[verb]
-        # A filter by tag has `candidates`, which may name the matches' IDs. That is faster, and changes no result.
+        # For a filter by tag, `in_states` lists the matching IDs if they are few. It only speeds up the query.
         in_states = listing.scan.candidates.in_states(action.STATES) if listing.scan.candidates else Q()
         tasks: QuerySet[Task] = listing.queryset.filter(in_states, action.ELIGIBLE).order_by()
         # Only dead letters can be dismissed. Their column `attention` is DEAD, and its index begins with the namespace.

@@ -87,6 +87,7 @@ class _TaskRecordAdmin(OrbitModelAdmin):
         return tuple(task if name == "task_link" else name for name in super().get_list_display(request))
 
     def complete(self, rows: list[Any]) -> None:
+        """Adds the handler's name to the rows of a list's page."""
         tasks = Task.objects.filter(pk__in={row.task_id for row in rows} - {None})
         handlers = {task.pk: task.handler.handler for task in tasks.only("handler").prefetch_related("handler")}
         for row in rows:
@@ -132,7 +133,7 @@ class EventAdmin(_TaskRecordAdmin):
     list_filter_submit = True
     search_fields = ("=event_id", "=task_id")
     search_help_text = _("Event ID or task ID")
-    payload_members = {"data": "message"}
+    payload_members = {"data": "message"}  # Showing `data["message"]` requires the permission to read payloads.
 
 
 @admin.register(IdempotencyRecord)

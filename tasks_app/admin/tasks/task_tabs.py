@@ -2,6 +2,15 @@
 
 The SDK records every kind of activity as a step, and also its own bookkeeping, which `step_records` recognizes by name.
 Their events would all read "Step completed", so the Events tab looks up what each record stands for.
+
+The bookkeeping records mean:
+
+- Result marker: an ordinary step returned a value that could be mistaken for one of the SDK's records.
+- Failed try: a step with its own retries failed.
+- Gather part: a gather submitted some of its children, and then waited for room under a quota or was interrupted.
+- Branch child: the task submitted a child from a thread or an asyncio task.
+- Loose match: a later attempt repeated a gather, but with other UUIDs or timestamps in the children's arguments than
+  the earlier attempt. It got the existing children instead of new ones.
 """
 
 import json
@@ -99,8 +108,8 @@ def events(task: Task) -> QuerySet[Event]:
 
 def events_tab(task: Task, query: Mapping[str, Any], *, may_read: bool) -> dict[str, Any]:
     page = Paginator(events(task), EVENTS_PER_PAGE).get_page(query.get("page", 1))
-    # Real steps are left out, because their events have the right labels. `awaited_signals` is left empty: it only
-    # tells a signal wait from a sleep in the records of Orbit 1.0.0.
+    # Real steps are left out, because their events have the right labels. `awaited_signals` matters only for a
+    # signal wait that Orbit 1.0.0 recorded and that has not ended. Without it, such a wait is labeled as a sleep.
     activities_by_record = {
         record.name: activity
         for activity in step_records.activities(task, awaited_signals=[])
@@ -131,6 +140,7 @@ def _describe(event: Event, activities_by_record: Mapping[str, Activity], *, may
         return _("Child tasks"), _(
             "A later attempt passed other UUIDs or timestamps, and got the results of these tasks."
         )
+    # Undoing a replay cancels the new task, and gives the original a second REPLAYED event that names no replay.
     if event.type == EventType.REPLAYED and not data.get("replayed_as"):
         return _("Replay undone"), ""
     details = [
@@ -163,13 +173,14 @@ def children_address(task_id: str) -> str:
 
 
 def child_caption(child: Any) -> str:
-    """Tells a child from its siblings by its arguments or ID, because its idempotency key is usually generated."""
+    """Tells a child from its siblings by its arguments or ID, because its idempotency key is usually generated.
+
+    `payload_start` is an annotation with the first characters of the payload. It is empty if the payload is hidden.
+    """
     return calls.arguments_text(child.payload_start) or str(child.task_id)
 
 
 class Children:
-    """Counts and lists a task's children, with the states that most need attention first."""
-
     def __init__(self, parent: Task, now: datetime, *, may_read: bool) -> None:
         self.parent, self.now, self._may_read = parent, now, may_read
 

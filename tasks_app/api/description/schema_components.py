@@ -1,6 +1,7 @@
 """JSON Schemas of the API's stored JSON and results (2020-12, the dialect of OpenAPI 3.1).
 
-The schemas of objects and request bodies are derived from their declarations instead.
+The schemas of objects and request bodies are derived from their declarations instead. The field types that those
+declarations share, such as `Timestamp`, are at the end of this module.
 """
 
 from collections.abc import Mapping

@@ -1,8 +1,9 @@
 """Views of `/v1/plans`.
 
-A source's workers regularly send the plans that it declares, in a *sync*. A plan that was set at run time, under a name
-`HANDLER:…`, *follows* that task's code: it takes the task's name, queue and options. Only a worker can evaluate the
-options, so a sync's response lists some plans (`to_refresh`), and the next sync brings their options (`refreshes`).
+A source's workers regularly send its declared plans, in a *sync*. A plan that was set at run time and whose name
+begins with a task's name and a colon, *follows* that task's code: it takes the task's name, queue and options. Only a
+worker can evaluate the options, so a sync's response lists some plans (`to_refresh`), and the next sync brings their
+options (`refreshes`).
 """
 
 from dataclasses import asdict

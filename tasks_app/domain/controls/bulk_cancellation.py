@@ -1,10 +1,14 @@
 """Cancels the tasks that match a filter, in two passes and page by page, for the HTTP API.
 
-Every function here is safe to repeat. `wanted` is the filter, and `rest` is the position at which to continue, or None
-if nothing remains. `cancel_on_arrival` stores a standing cancel.
+Every function here is safe to repeat. The parameter `wanted` is the filter, and `rest` is the position at which to
+continue, or None if nothing remains.
+
+The caller counts the `outcomes` of all pages, so a page omits the tasks that a later page or pass will find again. Only
+the returned `Position` decides which tasks are visited.
 
 Calls with one unique key or debounce key *share* a task, but have their own tags and parents. A filter on those
-*withdraws* only the matching calls, and the task stays if others want it.
+*withdraws* only the matching calls, and the task stays while other calls remain. This applies to a filter that has
+either a tag or a parent, but not both.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -34,9 +38,9 @@ from tasks_app.states import EventType, TaskState
 
 PAGE_TASKS_MAX: Final = 500
 COUNTED_TASKS_MAX: Final = 5000  # in one page of a dry run
-# The first pass reports no result for these tasks, because the second finds them again.
+# In the first pass, these outcomes are not reported, and make a second pass necessary.
 _LEFT_TO_SECOND_PASS: Final = (Outcome.DEFERRED, Outcome.UNFINISHED)
-# The events with which a task stops running without having been canceled.
+# The types of the events with which a task stops running without having been canceled.
 _OWN_ENDINGS: Final = (EventType.SUCCEEDED, EventType.FAILED, EventType.EXPIRED, EventType.UNKNOWN)
 
 
@@ -61,7 +65,7 @@ def cancel_page(
     calls = Calls(tags=() if wanted.tag is None else (wanted.tag,), parent_id=wanted.parent_task_id)
     cancel = replace(cancel, calls=calls)
     done, rest = _continue_passes(principal, wanted, cancel, start, is_over)
-    if rest is None:
+    if rest is None:  # `handled_ids` has only this page's tasks. Repeating the cancel of an earlier one is safe.
         done.update(_cancel_shared_tasks(principal, wanted, cancel, handled_ids=done.outcomes))
     return done, rest
 
@@ -83,8 +87,8 @@ def _continue_passes(
     deferred = [task_id for task_id, outcome in done.outcomes.items() if outcome in _LEFT_TO_SECOND_PASS]
     for task_id in deferred:
         del done.outcomes[task_id]
-    # A task may start, submit children and end before the first pass reaches it. A cancel of whole trees must cover
-    # those children, and only the second pass looks for them (`_cancel_orphans`).
+    # A task may start, submit children and end before the first pass reaches it. Scope.TREE, unlike Scope.CHILDREN,
+    # must cover such later children, and only the second pass looks for them (`_cancel_orphans`).
     needs_second_pass = bool(deferred) or cancel.covers_tree
     following = _position_after_first_pass_page(start, rest, began_at, needs_second_pass=needs_second_pass)
     if following is None or not following.is_second_pass:
@@ -129,12 +133,14 @@ def _cancel_next(
     if wanted.parent_task_id is None:
         spared = caused_by_cancel([principal.namespace_id], _criteria(principal, wanted), task_ids)
     done = _cancel(principal, [task_id for task_id in task_ids if task_id not in spared], cancel, is_over)
+    # A spared task still matches in the second pass. It is SKIPPED only there, so that it is counted once.
     done.outcomes |= dict.fromkeys(spared, Outcome.SKIPPED if cancel.is_final else Outcome.DEFERRED)
     handled = done.leading(task_ids)  # the tasks before the first one for which the time ran out
     if len(handled) == len(task_ids):
         return done, None if after is None else start._replace(after=after)
     for task_id in task_ids[len(handled) :]:
-        # The next page begins before this task. Unless it was canceled, it matches again, and is counted then.
+        # The next page begins before this task. Unless it was canceled, it matches again, so UNFINISHED makes the
+        # caller omit it from this page's outcomes.
         if done.outcomes.get(task_id) not in (None, Outcome.CANCELED):
             done.outcomes[task_id] = Outcome.UNFINISHED
     return done, start._replace(after=handled[-1] if handled else start.after)
@@ -181,6 +187,7 @@ def _cancel_orphans(principal: Principal, wanted: TaskFilter, cancel: Cancel, *,
     if cancel.scope is Scope.TASK or not covers_running_tasks:
         return Cancellations()
     is_parent = Exists(Child.objects.filter(parent_id=OuterRef("task_id")))
+    # A running task that another cancel has asked to stop can still submit children before it ends as CANCELED.
     was_asked_to_stop = Exists(Task.objects.filter(pk=OuterRef("task_id"), cancel_requested_at__isnull=False))
     is_ending = Q(type__in=_OWN_ENDINGS) | Q(was_asked_to_stop, type=EventType.CANCELED)
     endings = using_index(Event.objects.filter(is_ending, is_parent, pk__gte=ids.id_floor(ended_since)), PRIMARY)
@@ -204,6 +211,7 @@ def _cancel_orphans(principal: Principal, wanted: TaskFilter, cancel: Cancel, *,
 
 
 def cancel_on_arrival(principal: Principal, wanted: TaskFilter, cancel: Cancel, *, before: int) -> None:
+    """Stores a standing cancel, for the matching calls that are still in an outbox."""
     if wanted.parent_task_id is not None:  # Children do not pass through an outbox.
         return
     if wanted.queue_id is not None:

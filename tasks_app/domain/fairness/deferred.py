@@ -1,7 +1,7 @@
 """Spares the lock on a queue's row when a server claims or ends tasks whose fairness keys have no limits.
 
-That changes only the order of the keys, which a job can write a little later. Until then, this server's claims see the
-changes in `unwritten`, which has one *batch* for each queue.
+Such tasks affect only the order of the keys, which a job can write a little later. Until then, this server's claims see
+the changes in `unwritten`, which has one *batch* for each queue.
 
 A transaction that sets a limit locks all count parts, and `apply` locks this server's part before it checks for limits.
 So either the check sees the new limit, or the other transaction waits and then counts these tasks against it.
@@ -91,9 +91,9 @@ def is_possible(tx: Tx, changes: KeyChanges, locked_parts: Collection[str]) -> b
 
 
 def apply(tx: Tx, changes: KeyChanges, *, after: Sequence[Query]) -> list[int]:
-    """Runs `after`, which must lock this server's count parts, and returns its row counts.
+    """Runs the statements in `after`, which must lock this server's count parts, and returns their row counts.
 
-    Raises Restart if a changed key then turns out to have a limit or a pause.
+    The changed keys are checked after those statements. Raises Restart if one has a limit or a pause.
     """
     row_counts, (rows,) = tx.script_then_queries(after, [_limits_query(tx, changes)])
     limited = [queue_id for queue_id, _, is_affected in rows if is_affected]

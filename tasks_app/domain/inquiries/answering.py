@@ -1,6 +1,6 @@
-"""Settles an inquiry, with a worker's answer or with a success that the attempt reported too late.
+"""Settles an inquiry, with a worker's reply or with a success that the attempt reported too late.
 
-An answer has one of these findings:
+The worker's message is a `Reply`, and the server's response is an `Answer`. A reply has one of these findings:
 
 - DONE: the task succeeds, or continues after its step.
 - FAILED: the task fails.
@@ -9,7 +9,7 @@ An answer has one of these findings:
 - UNDECIDED: the inquiry is asked again. The same happens if the reply has a `fault`.
 
 A late success is applied after the report was answered LOST, in transactions of its own, so it does not slow timely
-reports. The worker gets its reply only afterwards, and sends the report again if the server fails in between.
+reports. The worker gets its answer only afterwards, and sends the report again if the server fails in between.
 """
 
 import json

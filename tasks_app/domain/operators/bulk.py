@@ -339,7 +339,7 @@ def _batches(items: Iterable[_Item]) -> Iterator[tuple[str, Sequence[_Item]]]:
 def _apply(
     part: BulkOperation, namespace_id: str, items: Sequence[_Item], actor: Actor, is_over: IsOver, *, is_final: bool
 ) -> tuple[dict[str, Result], Cancellations]:
-    """Runs one batch, and returns the results that are final.
+    """Runs one batch, and returns the results other than DEFERRED and UNFINISHED.
 
     `is_final` is False in a cancellation's first pass, which defers the tasks whose end would let another start.
     """

@@ -2,8 +2,8 @@
 
 A plan that is declared in code cannot be edited, because its workers would undo the edit.
 
-Changes from an outbox can arrive out of order. So each schedule stores the *position* in the outbox of its latest
-change, and an earlier one is ignored.
+Changes from an outbox can arrive out of order. So the *position* of a schedule's latest change is stored, and an
+earlier change is ignored. Its `schedule_id` is a hash of the namespace, the outbox and the name, not the plan's ID.
 """
 
 import hashlib

@@ -1,5 +1,7 @@
 """Lists the kinds of rows that retention deletes, in the order in which a round deletes them.
 
+A kind that waits for the deletion of another kind's rows comes after it, so one round can delete both.
+
 kind              kept for ORBIT_RETAIN_…   counted from      and at least until
 tasks             TASKS                     the task's end    its replay is deleted, and its tree does not need it
   dead letters    DEAD_LETTERS, if longer   the task's end    it no longer halts a sequence
@@ -23,8 +25,14 @@ bulk              AUDIT                     the confirmation of the bulk operati
 throughput        two weeks at most         the start of the measured time
 
 Receipts are idempotency records, and generated keys are the records of keys that the SDK has generated. Bursts are
-debounce groups. Joined calls are those that joined an existing task by its unique key. A merge is the calls whose work
-one task does. A position keeps the order of a schedule's changes from an outbox.
+debounce groups. The kind "positions" has a row for each schedule, which keeps the order of its changes from an outbox.
+
+When several calls share one task, a *merge* names that task, and the *merged calls* record each call's tags and whether
+it was canceled. A *joined call* maps the reference of a call to the task that it joined through a unique key.
+
+By default, every round scans a kind from its start. FROM_LAST_ROUND skips the old rows that had to stay, and needs IDs
+that rise with time. ONCE_PER_REVISIT is for a `find` that reads the whole table. `find_overdue` is needed only if
+`find` would mislead the admin site's check of whether retention lags.
 """
 
 from collections.abc import Sequence
@@ -62,7 +70,8 @@ _BUILT_IN_KINDS = (
     ),
     Kind(
         "succeeded",
-        # Without a period of its own, the kind finds nothing.
+        # Without a period of its own, this kind finds nothing, but a round still needs a number to compute a cutoff.
+        # The same holds for generated keys.
         lambda: succeeded_tasks.succeeded_days() or settings.ORBIT.retain_tasks_days,
         succeeded_tasks.find_succeeded,
         succeeded_tasks.delete_succeeded,
@@ -93,7 +102,7 @@ _BUILT_IN_KINDS = (
         lambda: settings.ORBIT.retain_tasks_days,
         simple_kinds.find_firings,
         deleting_from("orbit_plan_firing", "id"),
-        start_after=0,
+        start_after=0,  # Its IDs are integers.
     ),
     Kind(
         "deleted plans",
@@ -126,6 +135,7 @@ _BUILT_IN_KINDS = (
         lambda: settings.ORBIT.retain_submission_audit_days,
         simple_kinds.find_submissions,
         deleting_from("orbit_audit_entry", "audit_id"),
+        # Stores how far the search has got, so that it does not read the other audit entries again.
         save_position=simple_kinds.save_audit_position,
     ),
     expiring_by_age("cancels", "orbit_standing_cancel", "cancel_id", lambda: settings.ORBIT.retain_audit_days),

@@ -138,6 +138,7 @@ def observe_if_due() -> bool:
     observation = _observe(before)
     pause = max(INTERVAL_SECONDS, PAUSE_RATIO * observation.seconds)
     data = json.dumps(asdict(observation), separators=(",", ":"))
+    # One write stores the result and extends the lease, which keeps every node from observing during the pause.
     if not lease.hold(pause, data=data):
         return False
     _log_starvation(_not_among(observation.starving, before.starving), began=True)
@@ -261,7 +262,6 @@ def _backlogs(tx: Tx, queues: Sequence[QueueLoad]) -> tuple[list[PriorityBacklog
 
 
 def _with_scheduled(tx: Tx, queues: Sequence[QueueLoad]) -> list[QueueLoad]:
-    """Adds the numbers of delayed and retrying tasks to each queue."""
     rows_left = ROWS_MAX
     shortest_first = []
     for queue in reversed(queues):

@@ -9,7 +9,7 @@
     NAME:ended                the outcomes of that gather's children
     result of step DIGEST     that step is an ordinary one, although its result looks like one of these records
     part N of gather DIGEST   the children that a gather submitted before it waited for room or was interrupted
-    loose match of gather DIGEST          a later attempt passed other UUIDs or timestamps to that gather
+    loose match of gather DIGEST          a later attempt reused its children, despite other UUIDs or timestamps
     child DIGEST of a branch              the task published a child from a thread or an asyncio task
     exception N of step DIGEST            {"step": ..., "exception": ...}, which the task caught
     exception N of step DIGEST:released   that exception ended an attempt after all, so the step can run again

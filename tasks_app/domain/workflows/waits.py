@@ -121,7 +121,6 @@ def _throttled_due_at(tx: Tx, row: TaskRow, due_at: int) -> int:
 
 
 def _is_signaled(tx: Tx, row: TaskRow, wait: Wait) -> bool:
-    """Whether a signal that the wait asks for has already arrived."""
     if not wait.signals or row.steps == Steps.NONE:
         return False
     names = [SIGNAL_PREFIX + name for name in wait.signals]
@@ -134,7 +133,10 @@ def wake(ledger: Ledger, row: TaskRow) -> None:
 
 
 def ignore_children(ledger: Ledger, row: TaskRow, until: int) -> None:
-    """Makes a locked task that waits for its children resume by `until`, and no longer when they end."""
+    """Makes a locked task that waits for its children resume by `until`, and no longer when they end.
+
+    A cancel's first pass uses this, so that canceling the children does not wake a parent before the second pass.
+    """
     wait = current(row) if row.attempts else None
     if wait is not None and wait.child_id is not None:
         ledger.also("UPDATE orbit_wait SET child_id = NULL WHERE task_id = %s", [row.task_id])

@@ -1,5 +1,13 @@
 """Delivers the commands, which are idempotent. Those of one task go in order, and after the task's entry.
 
+`IS_DELIVERABLE` holds a command back until its entry is sent or canceled. In a request, a command is a `Row` (from the
+module `rows`), and the status of its answer decides what happens to it:
+
+    DONE, REFUSED         It is deleted, or kept as refused. Only these two are *final*.
+    LATER, UNANSWERED     It is postponed by a backoff. If Orbit did not answer because of an outage, it stays due.
+    DEFERRED              It stays due, and moves to the end of its group.
+    WAITING, UNFINISHED   It was not tried, or its tree is only partly canceled. It stays due, so nothing is written.
+
 A group has no column of its own, and is recognized by the `next_attempt_at` that its commands share. A request takes
 one *page* of due commands. A large group must not delay a later cancel or signal, so if the first page is full, a page
 of later groups goes first.
@@ -55,8 +63,6 @@ class _Page(NamedTuple):
 
 
 class _Item(NamedTuple):
-    """A command with the `row` that stands for it in a request."""
-
     command: Command
     due: _Due
     row: Row
@@ -80,7 +86,7 @@ class Commands:
         self._statuses: Counter[str] = Counter()
 
     def deliver_due(self) -> Counter[str]:
-        """Deliver up to two pages, and return the number of commands that got each `Status`."""
+        """Deliver up to two pages, and count the commands by `Status`. The relay paces its rounds by these counts."""
         self._statuses = Counter()
         for page in self._due_pages():
             if not self._orbit.is_unreachable:
@@ -162,7 +168,7 @@ class Commands:
         return [_with_defer(item) if item.due.group == cut_group else item for item in items]
 
     def _settled_entries(self, entry_ids: set[int]) -> dict[int, _EntryState]:
-        """Read the commands' entries, after sending the tombstones that their cancels wait for, all together."""
+        """Send the tombstones of the canceled entries together, and then return the current state of every entry."""
         entries = self._read_entries(entry_ids)
         old_cancels = [entry_id for entry_id, entry in entries.items() if entry.is_old_cancel]
         old_rows.convert_cancels(self._table.connection, old_cancels, self._table.timestamp())
@@ -198,7 +204,7 @@ class Commands:
 
     def _answer_without_task(self, command: Command, entry: _EntryState) -> Answer:
         """Answer a command whose entry was not sent, so that Orbit has no task to apply it to."""
-        if entry.state == "PENDING":  # Sending its tombstone has failed.
+        if entry.state == "PENDING":  # It is canceled, and `_settled_entries` has failed to send its tombstone.
             status = Status.UNANSWERED if self._orbit.is_unreachable else Status.LATER
             return Answer(status, code=entry.error_code, message=entry.error_message)
         if entry.is_old_cancel:  # A 1.10.0 process has just canceled it again.
@@ -219,7 +225,7 @@ class Commands:
     def _deliver(self, items: Sequence[_Item]) -> None:
         answers = self._answers(items)
         # An UNFINISHED cancel's large tree has used up the request's time. Each group gets its own request, so that it
-        # is not delayed by another's tree.
+        # is not delayed by another's tree. A single group has just had that request, and continues in the next round.
         unfinished = [item for item in items if answers[item.command].status == Status.UNFINISHED]
         groups = sorted({item.due.group for item in unfinished})
         for group in groups if len(groups) > 1 else []:
@@ -244,8 +250,7 @@ class Commands:
             elif answer.status in (Status.LATER, Status.UNANSWERED) and command.reference not in postponed:
                 self._postpone(command, answer)
                 postponed.add(command.reference)
-            # A WAITING command was not tried. It is counted only if it was postponed with an earlier one of its
-            # reference.
+            # A WAITING command was not tried, so it is not counted, unless `_postpone` moved it with an earlier one.
             if answer.status != Status.WAITING:
                 self._statuses[answer.status] += 1
             elif command.reference in postponed:
@@ -285,7 +290,6 @@ class Commands:
 
 
 def _with_defer(item: _Item) -> _Item:
-    """Let Orbit defer a cancel, but only once."""
     if item.command.action != "CANCEL" or item.due.is_deferred:
         return item
     return item._replace(row=Row({**item.row.members, "defer": True}))

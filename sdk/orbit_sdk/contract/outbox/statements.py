@@ -23,8 +23,8 @@ def update_where(database: Any, changes: Mapping[int, Changes], guard: str) -> N
 
     The changes must make an entry fail `guard`, so that each of the passes below skips those that are done.
 
-    Locked entries are skipped at first, and then updated one by one. Waiting for one while holding others could
-    deadlock with a transaction that cancels several tasks.
+    The first pass is a shortcut for MariaDB and MySQL. The second skips locked entries, and the third updates those one
+    by one. Waiting for one while holding others could deadlock with a transaction that cancels several tasks.
     """
     if not changes:
         return

@@ -62,8 +62,8 @@ class Delivery(models.Model):
     worker: Text = models.CharField(max_length=255, default="", help_text="the name of the worker that runs it")
     pid: Integer = models.IntegerField(default=0, help_text="of the process that runs it")
     starts_at: Seconds = models.FloatField(help_text="when it is due, or when it started")
-    # A `Revocation` applies to this delivery unless it had already expired at this time. The database's default is for
-    # rows that were stored without the column.
+    # A `Revocation` applies to this delivery unless it was made more than `revocations.KEEP_SECONDS` before this time.
+    # The database's default is for rows that were stored without the column.
     origin_at: Seconds = models.FloatField(default=time.time, db_default=0.0, help_text="when its canvas was sent")
     # It is empty for a task without a tenant, and NULL if the sender did not know about tenants.
     tenant: OptionalText = models.CharField(max_length=64, null=True, help_text="by the option CURRENT_TENANT")

@@ -71,7 +71,7 @@ class LocalInquiries:
             self._given_up.add((task.task_id, task.revision))
         # The function runs on the test's connections, and must not break the test's transaction.
         with imitated_autocommit(), borrowed_connections():
-            if kind == "ATOMIC":
+            if kind == "ATOMIC":  # While its atomic work is checked, the task may submit children although UNKNOWN.
                 self._store.in_question.add(task.task_id)
             try:
                 answer = copy_context().run(

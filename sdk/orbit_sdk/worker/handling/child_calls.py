@@ -81,7 +81,8 @@ class _Publication:
             return (yield from self._submit(key, is_derived=True))
 
         recorded = steps.branch_children
-        # If this child is neither recorded nor in Orbit, it may be a changed form of an unreached one.
+        # If this child is neither recorded nor in Orbit, it may be a changed form of a recorded one that this attempt
+        # has not reached. So wait for the other branches to reach those, and raise `changed` if they do not.
         if not recorded.reach(key) and recorded.unreached and not (yield from self._exists(key)):
             advice = "compute values that vary in a step, or pass a key="
             changed = Fail(STEP_CHANGED, f"an earlier attempt published other children in its branches: {advice}")

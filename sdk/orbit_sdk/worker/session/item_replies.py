@@ -54,7 +54,8 @@ class ItemReplies:
             self._slots.remove(attempt)
 
     def _on_renewed(self, attempt: Attempt, item: frames.RenewResult, sent_at: float, now: float) -> None:
-        finish_after_progress(attempt, self._outgoing)  # The `finish` may have waited for this renewal's progress.
+        # A renewal carries the handler's progress report, and the `finish` may have waited until the last one was sent.
+        finish_after_progress(attempt, self._outgoing)
         if isinstance(item, frames.RenewedItem):
             attempt.lease_ends_at = max(attempt.lease_ends_at, self._leases.end_if_requested_at(attempt, sent_at))
             if item.message:
@@ -194,7 +195,8 @@ class Resumption:
         attempt.renew_at = now
         self._outgoing.steps.extend(attempt.step_reports)
         if attempt.phase is Phase.REPORTING:
-            attempt.finish_awaits_progress = False  # Otherwise, sending the last progress would repeat the `finish`.
+            # The `finish` is queued here, so the reply to the next renewal must not queue it again.
+            attempt.finish_awaits_progress = False
             self._outgoing.finishes.append(attempt)
 
     def _give_up_unknown_attempt(self, item: HeldAttempt, *, was_never_received: bool) -> None:

@@ -229,7 +229,7 @@ class StepMethod(Protocol):
 
     # With an option and five or more positional arguments, the arguments are not checked.
     @overload
-    def __call__(  # type: ignore[overload-cannot-match]  # It matches if the function lacks the keyword.
+    def __call__(  # type: ignore[overload-cannot-match]  # It matches if `function` has no parameter `once`.
         self, name: str, function: Callable[..., object], a: object, b: object, c: object, d: object, e: object, /,
         *args: object, once: bool, **kwargs: object,
     ) -> Any: ...

@@ -1,7 +1,14 @@
 """Claims tasks: gives the next ones in a queue to a connected worker.
 
 In one *round*, a claim reads candidates, orders them, and locks and assigns the first free ones. Another follows if a
-task turns out to be expired or blocked, or if others have locked more tasks than were read.
+task turns out to be expired or *blocked* (as by a resource key without a free permit), or if others have locked more
+tasks than were read.
+
+The rounds share one mutable `Capacity`. It has the number of tasks that the claim may still take (`remaining`), which
+`_assign` lowers, and what the claim has learned about limits, fairness keys and concurrent claims.
+
+With `wait_for_resource_keys`, a claim waits if another transaction has locked a task's resource key. Otherwise, it
+skips the task and reports `may_have_more`.
 """
 
 import time
@@ -131,7 +138,6 @@ def confirm_offers(unconfirmed: ClaimOutcome) -> ClaimOutcome:
 
 
 def committed(outcome: ClaimOutcome) -> None:
-    """Records the metrics of a committed claim."""
     result = "claimed" if outcome.offers else (outcome.reason or EmptyReason.NO_WORK).value
     telemetry.CLAIMS.labels(result=result).inc()
     telemetry.CLAIMED.inc(len(outcome.offers))
@@ -171,9 +177,9 @@ class Selection:
         self._left_to_others = False
 
     def limit_to_share(self, candidates: Sequence[Candidate]) -> None:
-        """Leaves this worker only its part of the waiting tasks, so that other workers do not stay idle.
+        """Limits the claim to the number that the callback `request.share` returns, so that no other worker stays idle.
 
-        That means counting tasks, which is too slow while the index has so many dead rows that it needs bookmarks.
+        That counts the waiting tasks, which is too slow while the index has so many dead rows that it needs bookmarks.
         """
         capacity = self._capacity
         within_reach = candidates[: min(capacity.remaining, sum(capacity.by_queue.values()))]
@@ -187,7 +193,8 @@ class Selection:
     def postpone_for_crash_isolation(self) -> bool:
         """Postpones the next tasks that crash isolation keeps from this worker, and returns whether there were any.
 
-        Hundreds may follow the first, and would otherwise need a round each.
+        A postponed task is hidden from all claims for up to 30 seconds. Once one was postponed, hundreds may follow,
+        and would otherwise need a round each.
         """
         if not self._isolation.postponed_any:
             return False
@@ -195,7 +202,7 @@ class Selection:
         refused = self._isolation.refuse_leading(ahead)
         if refused:
             self._tried.update(candidate.task_id for candidate in refused)
-            # Postponing needs the locks. `_assign` does it for each task that it refuses, and offers none.
+            # `_assign` postpones each locked task that crash isolation refuses, so it returns no offers here.
             self._assign(self._lock([lookahead.Line(refused, len(refused))]))
         return bool(refused)
 
@@ -209,6 +216,7 @@ class Selection:
         if not chosen:
             return Taken.EVERYTHING
         locked = self._lock_with_spares(chosen, candidates)
+        # `unassigned` has every task that was locked, as the input of `_assign`.
         self._tried.update(offer.task.task_id for offer in locked.unassigned)
         self.offers += self._assign(locked)
         locked_all = len(locked.unassigned) == len(chosen)
@@ -222,8 +230,9 @@ class Selection:
         fairness, passed = self._capacity.fairness, self._capacity.contention.passed
         if taken is Taken.EVERYTHING or self._capacity.remaining < 1 or len(passed) >= lookahead.SPARES_MAX:
             return True
-        # If the choice stopped before a slow key's task, another round would stop there too. The claim has got that far
-        # if it took all that it chose, or if spares filled the free slots.
+        # `needs_free_slot` is set if this claim has cut its choice short before a slow key's task. Once that task is
+        # next, another round would take nothing. It is next if the round took all the chosen tasks, or if it replaced
+        # passed ones with spares until no slot was free.
         has_reached_slow_key = taken is Taken.ALL_CHOSEN or (bool(passed) and fairness.free_slots < 1)
         return fairness.needs_free_slot and has_reached_slow_key
 

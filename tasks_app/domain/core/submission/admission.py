@@ -1,4 +1,8 @@
-"""Decides whether each submission is a duplicate, joins an unfinished task, is a new task or is refused."""
+"""Decides whether each submission is a duplicate, joins an unfinished task, is a new task or is refused.
+
+A submission's `enqueued_at` is when it was written to an outbox. Its delay and deadline count from `periods_start_at`,
+which is the same time, or None if they count from its acceptance.
+"""
 
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
@@ -80,7 +84,10 @@ class Snapshot(NamedTuple):
 
 
 def to_candidates(principal: Principal, submissions: Sequence[Submission]) -> list[Candidate]:
-    """Converts the tombstones of relays before 2.0, and validates each submission."""
+    """Validates each submission, after converting a *placeholder* (the form before 2.0) to a current tombstone.
+
+    A submission has an `earlier_refusal` if an earlier item of its batch and sequence was refused.
+    """
     return [
         Candidate(submission, semantic_fault(submission.request, principal.policy) or submission.earlier_refusal)
         for submission in map(old_placeholders.converted, submissions)
@@ -97,6 +104,8 @@ def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[
     - follows a refused candidate of its own sequence.
 
     In the first two cases, the outcome depends on whether this transaction commits.
+
+    Raises KeyTaken if a concurrent request has used a refused candidate's key. The caller then repeats the transaction.
     """
     outcomes: list[Outcome] = []
     new_by_key: dict[str, NewTask] = {}
@@ -189,7 +198,10 @@ def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
     receipt = unique_keys.receipt_to_join(submission, is_canceled=canceled_by is not None)
     if receipt is not None:
         return Accepted(receipt, task=None, has_joined=True)
+    # A canceled task with the same key may still be running, and the new one must wait for it.
     task = unique_keys.delayed_for_stopping_task(request, task, tx.now_us)
+    # With this hook, a replay marks its original and a schedule records its run. It may write, because such a
+    # submission has its own transaction, which is rolled back if a later check refuses it.
     if submission.before_insert is not None:
         submission.before_insert(tx, task)
     _raise_if_error(unique_keys.refusal(tx, submission))
@@ -315,6 +327,7 @@ def _build_task(
 def read_snapshot(tx: Tx, principal: Principal, candidates: Sequence[Candidate]) -> Snapshot:
     namespace_id = principal.namespace_id
     submissions = [candidate.submission for candidate in candidates]
+    # Each kind of request, or operation, has its own idempotency keys. A transaction's submissions are all of one kind.
     operation = submissions[0].operation
     keys = [submission.key for submission in submissions]
     requests = [submission.request for submission in submissions]

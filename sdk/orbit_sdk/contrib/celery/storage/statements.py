@@ -56,7 +56,7 @@ def delete(references: Collection[str]) -> None:
 
 
 def start(fields: Mapping[str, object], *, where: Mapping[str, object]) -> Delivery | None:
-    """Set `fields` in the row that matches `where`, and return it or None.
+    """Record an attempt's start by setting `fields` in the row that matches `where`. Return that row, or None.
 
     The same read sets `may_be_revoked`, which saves the attempt a query.
     """

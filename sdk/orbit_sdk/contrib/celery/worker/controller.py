@@ -138,7 +138,7 @@ class Controller(CeleryWorker):
         jobs = (self.presence.run, partial(self._send_signals, worker, draining), self._watch_template)
         try:
             self._consumer_steps.start(self.consumer)
-            release_connections()
+            release_connections()  # This thread would otherwise keep its database connections open while it waits.
             with in_background(*jobs, on_failure=worker.drain), ExitStack() as stack:
                 stack.callback(draining.set)  # This wakes `_send_signals`, so that it can end with the block.
                 yield

@@ -1,8 +1,10 @@
 """Makes Celery's result agree with Orbit's task after a cancel, a time limit, a crash, a replay or an operator's
-decision.
+decision. Here, that is called *settling* the delivery.
 
 Orbit's final state wins, and replaces any result that Celery already has. `requests.revoke` and `requests.fail` end the
 delivery and tell Celery, unless the row has changed.
+
+A replay makes a delivery's `state` unfinished again, but `has_ended` stays set once any run has ended it.
 
 Orbit may erase a sensitive task's payload before Celery has been told the outcome, so the delivery keeps a copy of the
 message until the task cannot run again.
@@ -68,18 +70,15 @@ class NextCheck(enum.Enum):
 
 
 class Settlement:
-    """Compares one delivery with its task, and corrects the delivery and Celery's result."""
-
     def __init__(self, app: celery.Celery, client: OrbitClient, delivery: Delivery) -> None:
         self._app = app
         self._client = client
         self._delivery = delivery
 
     def run(self) -> NextCheck:
-        """Settle the delivery, and return when to check it next."""
         delivery = self._delivery
         next_check = self._compare()
-        # For an ended delivery, ROUTINE means that its task is missing from Orbit, or has not ended there.
+        # If the delivery's state is final, ROUTINE means that its task is missing from Orbit, or has not ended there.
         has_lost_task = next_check is NextCheck.ROUTINE and delivery.state not in UNFINISHED
         is_finished = next_check is NextCheck.AFTER_RETENTION or has_lost_task
         if is_finished and has_secrets(delivery):
@@ -105,7 +104,8 @@ class Settlement:
             return NextCheck.NEVER
         if not delivery.task_id and not delivery.has_ended:
             is_linked = deliveries.link(delivery, task.task_id)
-            # If the task has ended just now, its ending could not yet find the delivery. So read it again.
+            # The synchronizer matches endings to deliveries by `task_id`. It may have missed an ending from just before
+            # the link, so read the task again.
             return self._compare() if is_linked else NextCheck.SOON
         current_id = task.replayed_as or task.task_id
         if current_id != delivery.task_id:
@@ -130,10 +130,10 @@ class Settlement:
             or delivery.state not in (DeliveryState.WAITING, DeliveryState.REVOKED)
         ):
             return False
-        return revocations.revoked_at(delivery, {}) is not None
+        return revocations.revoked_at(delivery, {}) is not None  # by its ID or a purge, ignoring stamps
 
     def run_canceled(self, task_id: str, request: Request) -> None:
-        """End a waiting delivery as REVOKED, if the caller knows that its task was canceled."""
+        """Replace `run` when the synchronizer settles a batch of canceled tasks, and need not read them from Orbit."""
         delivery = self._delivery
         is_linked = delivery.task_id == task_id
         if not is_linked and not delivery.task_id:
@@ -142,6 +142,7 @@ class Settlement:
             requests.revoke(request, delivery, "revoked")
 
     def request_in(self, submission: dict[str, Any]) -> Request:
+        """Return Celery's request for a submission from the outbox, as `run_canceled` needs it."""
         return self._request(submission["handler"], submission["payload"])
 
     def _find(self, task_id: str) -> Task | None:
@@ -151,7 +152,6 @@ class Settlement:
             return None
 
     def _settle_unsent(self, entry: OutboxEntry) -> NextCheck:
-        """End the delivery if its outbox entry was canceled or refused."""
         delivery = self._delivery
         if entry.state == OutboxState.PENDING:  # A cancel is not final before its tombstone is sent.
             # `is_urgent` marks a delivery whose state is expected to change.
@@ -166,12 +166,11 @@ class Settlement:
         return NextCheck.AFTER_RETENTION
 
     def _resolve_unknown(self, task: Task) -> None:
-        """Reconcile an UNKNOWN task with the conclusion that its lost attempt has stored, so that no operator has to.
-
-        If it has stored none, mark the delivery as abandoned and log the loss once.
-        """
+        """Reconcile an UNKNOWN task with its lost attempt's stored conclusion, so that no operator has to."""
         delivery, conclusion = self._delivery, deliveries.conclusion_of(self._delivery)
-        if conclusion.state is DeliveryState.RUNNING:
+        if conclusion.state is DeliveryState.RUNNING:  # The attempt has stored no conclusion.
+            # `abandon` marks the attempt as lost, so that only one check logs it. The delivery's state stays RUNNING,
+            # but its stage, which is a finer form of the state, changes from RUNNING to ABANDONED.
             is_newly_lost = stage_of(delivery) is Stage.RUNNING
             if deliveries.abandon(delivery) and is_newly_lost:
                 _log.error("Task %s (%s in Orbit) was lost, and its outcome is unknown.", task.handler, task.task_id)
@@ -263,8 +262,9 @@ class _KnownSuccess(Trace):
     def _write(self, commit: Commit) -> bool:
         """Keep any error for `tell` to raise, so that the synchronizer tries again later.
 
-        The task has succeeded, so a FAILURE means that the tracer has failed, as in sending a callback. The exception
-        is NOT_KEPT: the result was too large or not serializable, which another try would not change.
+        The task has succeeded, so a FAILURE means that the tracer has failed, as in sending a callback. Only a
+        FAILURE with the code NOT_KEPT is written: the result was too large or not serializable, which another try would
+        not change.
         """
         conclusion = commit.conclusion
         try:

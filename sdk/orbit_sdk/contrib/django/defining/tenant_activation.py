@@ -1,7 +1,8 @@
 """Activates a task's tenant for code that runs outside the task's middleware, such as a signal's receivers.
 
-A project activates tenants in an item of `MIDDLEWARE`. Only that item is entered here, because the others time or
-report attempts. A process finds it once, by entering each item until `CURRENT_TENANT` returns the tenant.
+A project activates tenants in an item of the task backend's option `MIDDLEWARE`. Only that item is entered here,
+because the others time or report attempts. A process finds it once, by entering each item until `CURRENT_TENANT`
+returns the tenant.
 
 An item expects a task's context, and gets a `_TenantContext` instead. If a task is running, the argument `attempt` is
 its real context, which supplies the other attributes.

@@ -140,6 +140,7 @@ class OutboxControl:
             reference=self._reference,
             entry_id=None if entry is None else entry.pk,
             destination=self._destination if entry is None else entry.destination,
+            # The commands of one transaction share their due time, so that relays see them as a group.
             next_attempt_at=now + _OWN_DELIVERY_TIME if delivers else due_time_of_command(self._alias, now),
             created_at=now,
             **fields,

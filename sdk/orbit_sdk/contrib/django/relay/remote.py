@@ -39,6 +39,8 @@ _NO_TASK = "0" * 32  # a well-formed ID that no task has
 
 
 class RemoteOrbit(Orbit):
+    """The base class sends rows with `_request`, and calls `_is_outage` for a row whose status is UNANSWERED."""
+
     log = logging.getLogger("orbit_sdk.outbox")
 
     def __init__(self, client: OrbitClient) -> None:

@@ -23,8 +23,6 @@ lazy from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 
 
 class ResultBackend(SendsToOrbit):
-    """What a result needs from its backend."""
-
     @abstractmethod
     def wait_for(self, result_id: str, timeout: float | None) -> OrbitTaskResult:
         """Wait until the result's task has finished, or its outcome is unknown."""
@@ -129,7 +127,8 @@ class OrbitTaskResult(Controls, _DeferrableResult):  # type: ignore[misc]  # The
     def _control(self) -> Control:
         backend = self._backend()
         if not current_scope(backend.options).can_see(self.tags):
-            # This raises TaskResultDoesNotExist, unless the result only lacks its tags, as after a direct submission.
+            # The tags may only be missing, as after a direct submission. So check the tenant by reading the task, which
+            # raises TaskResultDoesNotExist if it is another tenant's.
             backend.get_unrefreshed_result(self.id)
         if not backend.uses_outbox:
             return DirectControl(backend.client, self.metadata.get("task_id") or self.id, self.metadata.get("call"))

@@ -182,7 +182,7 @@ class DatabaseGuard:
         return ".\n".join(lines)
 
     def _listed(self, objections: Sequence[str]) -> str:
-        """Join the objections. Suggested commands get `--backend`, because the server does not know its alias."""
+        """Join the messages. Suggested commands get `--backend`, because the server does not know its alias."""
         command = "`manage.py orbit_server"
         return ".\nAlso, ".join(objections).replace(command, command + self._backend_option)
 

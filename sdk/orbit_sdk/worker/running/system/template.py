@@ -73,7 +73,7 @@ class TemplateLink:
 
 
 class Template(TemplateLink):
-    """A template that is forked from the worker itself. Raises OSError or ConfigError.
+    """A template that is forked from the worker, unlike that of `spawned_template.py`. Raises OSError or ConfigError.
 
     With `keeps_exit_handlers`, a child that ends with its worker also runs the `atexit` functions that it inherits.
     """

@@ -1,7 +1,8 @@
 """Requests tasks for one session, offers them to its worker, and revokes the offers that cannot start.
 
-The dispatcher passes claimed tasks to `deliver`, and their offers wait in an `OfferQueue` until the worker can take
-them. A claim either reserves a task, which the worker must then `start`, or starts it at once.
+The `Dispatcher` runs the claims that the scheduler allows, and passes their tasks to `deliver`. Their offers wait in an
+`OfferQueue` until the worker can take them. A claim either starts a task at once, or makes a *reservation*, which the
+worker must then `start`. The worker's *reserve* is unrelated: it is the room for prefetched tasks beyond its slots.
 
 Unsafe starts are made only in a backlog of short tasks. If the worker dies while one is withheld, the task cannot have
 run, and is queued again instead of becoming UNKNOWN.
@@ -31,8 +32,8 @@ from workers_app.protocol.client_messages import Hello
 from workers_app.protocol.server_messages import RevokeReason
 from workers_app.sessions import OpenedSession
 
-# How long a silent worker gets only the tasks that others leave. By default, a frozen worker is disconnected sooner.
-# One that still answers pings may just be waiting for an offer.
+# How long a silent worker gets only the tasks that others leave. By default, a frozen worker is disconnected sooner,
+# so one that is still connected after this time may just be waiting for an offer.
 SILENCE_US_MAX = 60 * US_PER_SECOND
 # A worker *stalls* if it finishes nothing for a twentieth of the time of a reservation. It may be stuck or dead, so it
 # gets no unsafe starts, and its withheld tasks are released.
@@ -98,7 +99,7 @@ class Offers:
 
     def capacity_after(self, ended: int) -> int:
         """The number of tasks to claim in the transaction that finishes `ended` attempts. With 0, the worker gets its
-        tasks from separate claims.
+        tasks from separate claims. Only those have a current `free_urgent_slots`, which `normal_reserved_slots` limits.
         """
         if self._unsent.is_backed_up or self.capacity.normal_reserved_slots:
             return 0
@@ -106,8 +107,10 @@ class Offers:
 
     @property
     def _claimable(self) -> Capacity:
-        """The capacity that claims may fill. The reserve is smaller if most owned tasks suit an unsafe start, because
-        each slot gets at most two such starts.
+        """The worker's `capacity`, with a reserve of at most one task per slot if most tasks suit an unsafe start.
+
+        `unsafe_starts_after` allows each slot one running and one withheld task. Any further task would get only a
+        reservation, and its slot would have to wait for the commit of its `start`.
         """
         if 2 * self._owned.suiting_unsafe_starts > len(self._owned):
             return self.capacity.with_reserve_of_at_most(self.slots)
@@ -137,7 +140,7 @@ class Offers:
         """The worker, if a claim may start attempts for it. A silent one is excluded, because it may be down, and each
         offer would then use up an attempt.
         """
-        # Under STRICT, a task that waits for a slot must be able to yield.
+        # Under STRICT, a task that may wait for a slot must be able to yield, which a started task cannot.
         may_have_to_yield = self._is_strict and bool(self.reserve or self.capacity.normal_reserved_slots)
         may_start = self._starts_on_offer and not self.is_worker_silent and not may_have_to_yield
         return self._attempts.starter if may_start else None
@@ -167,7 +170,7 @@ class Offers:
 
     def _must_wait(self, offer: Offer) -> bool:
         """Whether the offer must stay unsent for now, as a withheld one must until a slot is free."""
-        if not self._owned.suiting_unsafe_starts:
+        if not self._owned.suiting_unsafe_starts:  # This is only a shortcut, as the count includes every unsafe start.
             return False
         # No offer may overtake a withdrawn unsafe start until that is released (see `OfferQueue`).
         if any(attempt.stage is Stage.WITHDRAWN and attempt.is_unsafe_start for attempt in self._owned):
@@ -176,13 +179,15 @@ class Offers:
         return attempt is not None and attempt.is_withheld and self._owned.in_slots >= self.slots
 
     def withdraw_withheld(self, queue_id: str = "") -> None:
-        """Withdraws the withheld offers of one queue, or by default of all."""
         self.withdraw(
             [attempt for attempt in self._owned if attempt.is_withheld and queue_id in ("", attempt.queue_id)]
         )
 
     def undo_starts(self, tasks: Sequence[TaskRow]) -> None:
-        """Releases the tasks that a failed claim may have started."""
+        """Releases the unsafe starts that a claim made but did not offer, as when its COMMIT got no reply.
+
+        They are owned until then, so that `_must_wait` keeps later offers from overtaking them.
+        """
         attempts = [OwnedAttempt.of(task, is_delivered=False) for task in tasks if task.state is TaskState.RUNNING]
         for attempt in attempts:
             attempt.suits_unsafe_start = True
@@ -207,8 +212,8 @@ class Offers:
     def tick(self, now_us: int) -> None:
         """Releases stale offers, and lifts the restriction on a worker that has been silent for `SILENCE_US_MAX`.
 
-        Such a worker can get any task again. But it stays silent until it sends a message, so claims only reserve for
-        it.
+        The dispatcher then gives it any task again. But `is_worker_silent` stays true until the worker sends a message,
+        so claims start no attempts for it.
         """
         if self._unsent or self._unsent.is_sending:
             self.withdraw([attempt for attempt in self._owned if _is_stale(attempt, now_us)])

@@ -1,6 +1,7 @@
 """Builds the frames that the server sends to workers. `re` is the sequence number of the message being answered.
 
 Users' JSON is embedded as it was sent, so that every digit survives.
+`contract/server_frames.py` describes the members of each frame.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -54,7 +55,10 @@ def welcome(
     inquiries: bool = False,
     api_refusal: str | None = None,
 ) -> str:
-    """Answers `hello`. The members that are always true name the optional features that this release supports."""
+    """Answers `hello`. `held` has the attempts that a resumed session still owns.
+
+    The members that are always true name the optional features that this release supports.
+    """
     frame = frames.Welcome(
         session_id=session_id,
         node_id=node_id,
@@ -165,19 +169,23 @@ def answered(*, re: int, outcome: Answered) -> str:
 def answer(
     kind: Literal["started", "renewed", "stepped", "finished", "released"], *, re: int, items: Sequence[Result]
 ) -> str:
-    """Replies to a message with items, such as `start` or `finish`."""
+    """Replies to a message with items, such as `start` or `finish`. Each item's status is an `Answer`."""
     return _text(_ITEM_REPLIES[kind](re, [_item(result) for result in items]))
 
 
 def _item(result: Result) -> frames.ItemResult:
     attempt_id, status = result.attempt_id, result.answer
+    # To save a round trip, a `finish` can also start the reserved task that takes over the slot. The result of that
+    # start is `next`, which the worker needs even if the finished attempt was LOST.
     started_next = None if result.next is None else _start_item(result.next)
+    # ALREADY answers a repeated `finish`, which has the task's `state`, or a repeated `step`, which has none.
     if result.state is not None and status in (Answer.COMMITTED, Answer.ALREADY):
         committed = frames.CommittedItem if status is Answer.COMMITTED else frames.AlreadyCommittedItem
         return committed(attempt_id, result.state.value, str(result.revision), started_next)
     if status is Answer.STARTED or status in START_REFUSALS:
         return _start_item(result)
     if status is Answer.RENEWED:
+        # A renewal succeeds even if its progress report is dropped. `code` and `message` then give the reason.
         code = None if result.message is None else result.code
         lease_until = _timestamp(result.lease_until)
         return frames.RenewedItem(attempt_id, lease_until, result.cancel_requested, code, result.message)
@@ -189,6 +197,7 @@ def _item(result: Result) -> frames.ItemResult:
     if status is Answer.RELEASED:
         return frames.ReleasedItem(attempt_id)
     assert status is Answer.LOST, status
+    # `may_continue` lets a Celery task keep running without its lease, because no retry or replay replaces it.
     return frames.LostItem(attempt_id, result.may_continue or None, started_next)
 
 
@@ -210,7 +219,6 @@ def resized(*, re: int, capacity: int) -> str:
 
 
 def draining(*, re: int, running: int) -> str:
-    """Replies to the worker's `drain`."""
     return _text(frames.Draining(re, running))
 
 

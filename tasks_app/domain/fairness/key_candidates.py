@@ -36,7 +36,7 @@ class _KeysWithTasks(NamedTuple):
 
 
 def read(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried: Collection[str]) -> list[Candidate]:
-    """Returns the candidates of all the claim's queues that have fairness keys."""
+    """Returns the candidates, and notes in `capacity` the limits that the rest of the claim must observe."""
     reads = []
     for queue_id in sorted(capacity.fairness.queues):
         own_seeks = [seek for seek in seeks if seek.queue_id == queue_id]
@@ -48,7 +48,7 @@ def read(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried: Colle
 def _read_queue(
     ledger: Ledger, queue_id: str, seeks: Sequence[Seek], capacity: Capacity, tried: Collection[str]
 ) -> Read[list[Candidate]]:
-    """Returns the queue's next untried tasks in the order in which they get slots, and notes limits in `capacity`."""
+    """Returns the queue's next untried tasks in the order in which they get slots."""
     with_spares = _with_spares(capacity)
     first, contenders, tasks = yield from _read_keys_and_tasks(ledger, queue_id, seeks, capacity, with_spares, tried)
     capacity.may_have_more |= with_spares.may_have_more
@@ -71,7 +71,7 @@ def _stop_at_slow_key(capacity: Capacity, queue_id: str, contenders: Sequence[Co
     """Returns how many of the chosen tasks the worker may take.
 
     A prefetched task starts regardless of shares, so a *slow* key, whose latest task ran long, could occupy every slot.
-    If such a key has a slot, neither its task nor any later one is prefetched (see `until_slow_key`).
+    Once such a key has a running or chosen task, neither its next task nor any later one is prefetched.
     """
     fairness = capacity.fairness
     slow = [contender for contender in contenders if (queue_id, contender.key) in fairness.slow_keys]
@@ -83,8 +83,8 @@ def _stop_at_slow_key(capacity: Capacity, queue_id: str, contenders: Sequence[Co
 
 
 def _with_spares(capacity: Capacity) -> Capacity:
-    """Returns a copy of `capacity` that also has room for the spares."""
-    # Urgent and normal tasks may be locked separately, and then each need spares.
+    # If only some slots may go to urgent tasks, an urgent spare must not replace a normal task. Each kind then needs
+    # its own spares.
     has_urgent_limit = 0 < capacity.urgent_left < capacity.remaining
     sets_of_spares = 2 if has_urgent_limit else 1
     spares = capacity.contention.spares
@@ -117,7 +117,8 @@ def _read_keys_and_tasks(
         usable = [backlog for backlog in first.backlogs if backlog.gate.closed_reason(tx.now_us) is None]
         contenders = {backlog.key: _contender(backlog, tx.now_us) for backlog in usable}
         tasks_per_backlog = _tasks_to_read(first, usable, contenders, capacity, with_spares)
-        # `tasks_per_backlog` covers the claim itself. Only with spares is it worth topping up a tier that falls short.
+        # `tasks_per_backlog` is always enough for the claim itself, but it only estimates which keys have the spares.
+        # If a key runs out, its tier needs more spares from the other keys.
         per_tier = with_spares.remaining if capacity.contention.spares else 0
         tasks, empty = yield from _read_tasks(tx, queue_id, tasks_per_backlog, tried, per_tier=per_tier)
         _note_limits(capacity, queue_id, first)
@@ -146,7 +147,7 @@ def _limits_may_hide_keys(
     """
     rows = Counter(backlog.key for backlog in usable)
     useful = sum(min(count, contenders[key].allowance or count) for key, count in rows.items())
-    row_limit = 2 * wanted + extra_rows  # as in `key_index._backlogs_query`
+    row_limit = 2 * wanted + extra_rows  # `key_index._backlogs_query` explains this limit.
     return useful < wanted and len(usable) >= row_limit
 
 
@@ -162,18 +163,19 @@ def _tasks_to_read(
     capacity: Capacity,
     with_spares: Capacity,
 ) -> list[tuple[Backlog, int]]:
-    """Returns each usable backlog with the number of its tasks to read."""
     by_tier_and_key: dict[int, dict[Key, Contender]] = defaultdict(dict)
     for backlog in usable:
         by_tier_and_key[backlog.group.tier][backlog.key] = contenders[backlog.key]
     for task in first.keyless_tasks:
         by_tier_and_key[task.tier][None] = first.keyless
     by_tier = {tier: list(of_tier.values()) for tier, of_tier in by_tier_and_key.items()}
-    # For each key and tier, `demand` gives the tasks that the claim would take if every other key had only one.
+    # The lengths of the backlogs are unknown, so read the most tasks that each key could win. A key wins the most if
+    # every other key has only one task, which is what `demand` assumes.
     to_read = Counter(key_choice.demand(by_tier, limit=capacity.remaining, urgent_limit=capacity.urgent_left))
     if capacity.contention.spares:
-        # The total of `demand` grows with the square of the limit, which is too much for the spares. To divide those,
-        # the choice is simulated with keys that never run out of tasks.
+        # The total of `demand` grows with the square of the limit, which is too much for the spares. They are estimated
+        # by simulating the choice with keys that never run out of tasks. Each tier is simulated alone and may fill the
+        # whole limit, so the stand-ins all have tier 0, to which `urgent_limit` does not apply.
         stand_in_tasks = [Group(0, 0, 0)] * with_spares.remaining  # `choose` reads only their tier.
         for tier, of_tier in by_tier.items():
             endless = dict.fromkeys(by_tier_and_key[tier], stand_in_tasks)
@@ -215,10 +217,11 @@ def _read_tasks(
 
 
 def _note_limits(capacity: Capacity, queue_id: str, first: FirstKeys) -> None:
-    """Notes in `capacity` which keys have scarce starts, and when a closed key opens."""
     for backlog in first.backlogs:
+        # A key is *scarce* if it has a start rate or is near its `max_running`. A worker must not prefetch its tasks,
+        # because they would use up the key's limit while other workers could run them.
         if is_scarce(backlog.gate, capacity.remaining):
-            capacity.limits.scarce_keys.add((queue_id, backlog.key))  # Its tasks must not wait for a slot as RUNNING.
+            capacity.limits.scarce_keys.add((queue_id, backlog.key))
     if first.next_opens_at is not None:
         capacity.limits.has_blocked_keys = True
         if first.next_opens_at != backlogs.CLOSED:  # `CLOSED` means that no time is known.
@@ -230,10 +233,11 @@ def _note_next_start(capacity: Capacity, found: Sequence[Backlog], chosen: Count
     for backlog in found:
         budget = backlog.gate.budget
         if budget is not None:
+            # A reserved task counts as running too.
             gate = backlog.gate.after(running=chosen[backlog.key], reserved=chosen[backlog.key])
             if gate.closed_reason(now_us) is key_gates.ClosedReason.START_RATE:
-                # There is no `next_start_at` if reserved tasks need all the starts. No hint announces their starts, so
-                # the claim is repeated after one interval of the rate.
+                # `next_start_at` is None if the reserved tasks would empty even a full bucket. No hint announces that
+                # they have started, so the claim is repeated after one interval of the rate.
                 capacity.retry_by(gate.next_start_at(now_us) or now_us + budget.per_us // budget.starts)
 
 
@@ -244,9 +248,7 @@ class KeyTask(NamedTuple):
 
 
 def _read_first_tasks(tx: Tx, queue_id: str, wanted: Sequence[tuple[Backlog, int]]) -> Read[list[KeyTask]]:
-    """Reads the given number of tasks from the start of each backlog."""
-    # `_single_query` is cheaper, but reads only one task. It joins the backlog's row, so that row must be stored
-    # already.
+    # `_single_query` is cheaper, but joins the backlog's row. A backlog that this transaction creates has no row yet.
     single: list[int] = []
     several: list[tuple[Backlog, int]] = []
     for backlog, count in wanted:

@@ -4,6 +4,9 @@ The counters are columns of the queue and application rows, and are updated just
 because that order gave 1.7 times the throughput of the reverse. Each limit is part of the update's WHERE clause, so the
 row count shows whether the limit allowed the change.
 
+If neither a queue nor its application has a limit, each server may count in its own *part* instead, so that servers do
+not compete for those rows. A part needs no check, because setting a limit closes the parts (see `count_parts.py`).
+
 A decrement is never rejected: a counter that is too low stays at 0, and the task still ends.
 """
 
@@ -81,12 +84,12 @@ def counter_statements(
     The function raises QueueFull, ApplicationFull, RunningLimit or Restart, which reruns the transaction.
 
     `parts` are this process's parts in ID order, which take the deltas instead of the queues' rows. A part is written
-    even if its delta is zero, because `fairness/deferred.py` relies on its lock.
+    even if its delta is zero, because its lock keeps a fairness key from getting a limit (`fairness/deferred.py`).
     """
     queue_changes = {
         queue_id: Counts(*queues[queue_id]) for queue_id in sorted(queues) if any(queues[queue_id]) or queue_id in parts
     }
-    count_parts.this_process.note_written(queue_changes)  # Only active queues get parts.
+    count_parts.this_process.note_written(queue_changes)  # A periodic job opens parts in these queues.
     queue_rows = {queue_id: change for queue_id, change in queue_changes.items() if queue_id not in parts}
     application_rows = _application_row_changes(applications, queue_changes, parts)
 
@@ -128,7 +131,7 @@ def _application_row_changes(
 
 def _row_statement(kind: str, identity: str, change: Counts, *, checks_limits: bool) -> Query:
     changes = []
-    # While a queue has parts, `parts_folded_at` is set, and its row refuses changes.
+    # `parts_folded_at` is set exactly while the queue has parts. Its row then refuses changes.
     guard = " AND parts_folded_at IS NULL" if kind == "queue" else ""
     params: list[Any] = []
     for column, amount in change._asdict().items():
@@ -194,7 +197,6 @@ class StartBudget:
         return min(self.starts * self.per_us, self.level + max(0, now_us - self.level_at) * self.starts)
 
     def left(self, now_us: int) -> int:
-        """Returns the number of starts that are available now."""
         return self.level_now(now_us) // self.per_us
 
     def next_at(self, now_us: int, starts: int = 1) -> int:
@@ -207,7 +209,7 @@ class StartBudget:
 
 
 def columns_of(settings: Mapping[str, Any], budget: StartBudget | None, now_us: int) -> dict[str, Any]:
-    """Returns the columns for the settings of a queue or an application, whose current start budget is `budget`.
+    """Returns a queue's or application's `settings` as columns. `start_rate` becomes a bucket that replaces `budget`.
 
     The first rate begins with a full bucket. A changed rate keeps the remaining starts, so that changing it back and
     forth does not refill the bucket.

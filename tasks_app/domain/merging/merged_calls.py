@@ -36,12 +36,14 @@ class MergingCall(NamedTuple):
 
 
 class Calls(NamedTuple):
-    """The calls that a cancel withdraws. If it names none, it cancels the task outright, for all calls."""
+    """The calls that a cancel withdraws. If it names none, the caller skips `withdraw` and cancels for all calls."""
 
-    references: tuple[str, ...] = ()  # Naming the task's creator here also cancels outright.
+    references: tuple[str, ...] = ()  # values of `MergingCall.call_id`, so each is a task's ID or a reference
     tags: tuple[str, ...] = ()
     parent_id: str | None = None  # the calls that this task has made
-    own_call: bool = False  # withdraws only the call that created the task
+    # Withdraws the call that created the task. A cancel of a tree sets it, because calls from outside the tree may
+    # still want the task.
+    own_call: bool = False
 
 
 class SharedTask(NamedTuple):
@@ -104,10 +106,13 @@ def merge_ids(task_ids: Collection[str]) -> dict[str, str]:
 
 
 def withdraw(merge_id: str, task_id: str, calls: Calls) -> bool:
-    """Withdraws the calls from the task's merge. Returns False, and changes nothing, if they mean the task itself."""
+    """Withdraws the calls, or changes nothing and returns False if the task must be canceled for all calls.
+
+    That is so if `references` names anything but the merge's other calls. In particular, the result of the call that
+    created the task cancels it outright, because a Stop button must work after a double click.
+    """
     of_merge = MergedCall.objects.filter(merge_id=merge_id)
     call_ids = set(of_merge.filter(call_id__in=calls.references).values_list("call_id", flat=True)) - {task_id}
-    # A reference means the task itself if it is that of the task's creator, or of no call in this merge.
     if call_ids != set(calls.references):
         return False
     if calls.own_call:
@@ -137,7 +142,7 @@ def tasks_wanted_with_tag(namespace_id: str, tag: str) -> list[str]:
 
 
 def tasks_wanted_by_parent(parent_id: str) -> list[str]:
-    """Returns the tasks that have taken over the work of this task's debounced children."""
+    """Returns the tasks that have taken over the work of this task's debounced children, even if they have ended."""
     with reading() as tx:
         merges = tx.rows(
             f"SELECT DISTINCT {MERGE_ID_SQL} FROM {children_sql(tx)}"

@@ -1,7 +1,11 @@
 """Names a `ctx.gather`, submits its children, and collects their outcomes in a later attempt.
 
-A replay inherits its original's records, so parts keep it from running the first children again. A part lists children
-by position, so its `order` is a digest of the whole list. A part that the server wrote for a replay has no `order`.
+The children that a part lists are not submitted again, even by a replay, which inherits its original's records. The
+server writes parts too, when it creates a replay. They list children that the original submitted but did not record,
+or that the replay reuses.
+
+A part identifies children by position. Its `order` is a digest of the whole list, which shows whether the list has
+changed. The server's parts lack that digest, so their children are read and compared instead.
 """
 
 import threading
@@ -41,7 +45,7 @@ class Gather:
     submit: Callable[[Sequence[int]], Sequence[str]]  # takes the positions of the children to submit
     read_tasks: Callable[[Sequence[str]], Sequence[Task] | None]  # None if a task has been pruned
     read_outcomes: Callable[[Sequence[str]], Sequence[ChildOutcome] | None]  # None if a child has not ended
-    strict: bool = True  # Whether a changed payload is an error.
+    strict: bool = True  # The argument of `ctx.gather` that makes a changed payload an error.
 
 
 class Gathers:
@@ -60,7 +64,7 @@ class Gathers:
         if gather.name not in self._journal.done:
             admit()
             yield from self._submit_children(gather)
-            admit()  # The answer to the record may have told of a cancel.
+            admit()  # Recording the gather may have brought news of a cancel.
             raise self._waits.suspended(children=True)  # Orbit wakes the task at once if they have already ended.
         recorded = self._journal.read(gather.name, GatherRecord.decode)
         order = yield from self._match_children(gather, recorded.task_ids, recorded.fingerprint)
@@ -111,8 +115,8 @@ class Gathers:
     def _wait_for_capacity(self, gather: Gather, parts: GatherParts, order: str, accepted: Mapping[int, str]) -> Work:
         """Record the `accepted` children as a part, and suspend the task until the full queue may have room.
 
-        The gather fails instead if the record would exceed the step limits, or if this task has no child in the queue.
-        Parents without a child could fill the queue, and each would wait for another to end.
+        Return instead, so that the gather fails, if the part would exceed the step limits or the queue has accepted no
+        child of this task. In the second case, the queue may be full of such parents, which would wait for each other.
         """
         if accepted:
             # The end of its children makes room in the queue, so the task is woken then, or else after a while.
@@ -191,7 +195,11 @@ def children_changed(name: str) -> Fail:
 
 
 class GatherNames:
-    """Gives a gather the same name in every attempt: the caller's, a number, or in a branch its fingerprint."""
+    """Gives a gather the same name in every attempt: the caller's, a number, or in a branch its fingerprint.
+
+    Releases before 2.0.0 numbered the calls in branches together with the handler's own. `_branch_calls` only serves to
+    find their records, in which a gather's number is its own number plus the count of earlier calls in branches.
+    """
 
     def __init__(self, done: Mapping[str, Any]) -> None:
         self._done = done
@@ -215,7 +223,7 @@ class GatherNames:
                 name = self._name_in_branch(Fingerprint.of(children), scope)
             else:
                 name = self._numbered_name(children, scope)
-            if children:
+            if children:  # An empty gather is not recorded.
                 self._taken.add(name)
             return name
 
@@ -233,7 +241,6 @@ class GatherNames:
         # earliest unreached gather is therefore tried first, whatever its number.
         if begun and self._has_children(begun[min(begun)], Fingerprint.of(children)):
             return begun[min(begun)]
-        # In the records of releases before 2.0.0, the calls in branches have used up numbers as well.
         for number in (own_number, own_number + self._branch_calls[scope]):
             if number in begun:
                 return begun[number]
@@ -251,7 +258,7 @@ class GatherNames:
         return next(numbered, name)
 
     def _begun(self, scope: str | None) -> dict[int, str]:
-        """Return the unreached numbered gathers, by number."""
+        """Return the numbered gathers that have a record or a part but are still unreached, by number."""
         begun = {}
         for name in self._recorded:
             if name not in self._taken and (number := step_codec.number_of_gather(name, scope)):
@@ -272,8 +279,6 @@ class GatherNames:
 
 
 class GatherParts:
-    """The recorded parts of one gather."""
-
     def __init__(self, name: str, done: Mapping[str, Any]) -> None:
         self._gather = name
         self._parts: list[GatherPart] = []
@@ -311,7 +316,7 @@ class GatherParts:
 
 
 def new_part(parent_id: str, order: str, task_ids: Mapping[int, str]) -> dict[str, Any]:
-    """Return a part's record. `task_ids` maps positions to children, and must be in ascending order."""
+    """`task_ids` maps positions to children, and must be in ascending order."""
     return GatherPart(parent_id, order, task_ids).encode()
 
 

@@ -5,8 +5,12 @@ store in place of the worker's error. For example, a task that times out stores 
 and ATTEMPT_TIMEOUT if it fails.
 
 A *shutdown report* says that a drain has ended an attempt. A statement or request that the attempt had sent may still
-be running elsewhere, so the task stays RUNNING and keeps its resource key and other keys for one more lease. The report
-is stored meanwhile (`has_stopped`), and applied when that lease expires.
+be running elsewhere, so the task stays RUNNING for one more lease, and keeps its resource, unique, debounce and
+sequence keys. The report is stored meanwhile (`has_stopped`), and applied when that lease expires. Such an end is no
+loss (`ends_with_drain`), and if the attempt has completed a step (`has_made_progress`), it is uncounted.
+
+A wait is the other kind of uncounted attempt. Each kind raises `max_attempts` once, when the attempt ends: a drain in
+`_end_or_retry`, and a wait in `waits.suspend`. Later rulings get the number of both only to shorten the backoff.
 
 A late report either repeats the one that ended the attempt, or arrives after the lease has expired. In the second case,
 it does not end the task here, but the attempt's first such report is stored for operators.
@@ -56,7 +60,7 @@ _ERROR_MESSAGES = {
 _RETRIED_LOSS_MESSAGE = "the worker was lost, so the task was queued again"
 _DRAINED_MESSAGE = "the worker shut down before the task had finished, and the task has no retries left"
 _RETRIED_DRAIN_MESSAGE = "the worker shut down before the task had finished, so the task was queued again"
-_LEASE_LOST = "LEASE_LOST"  # A worker's report with this code says only that the code has stopped, and not why.
+_LEASE_LOST = "LEASE_LOST"  # This error says only that the task's function has stopped, and not why.
 
 
 def finish_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[FinishItem]) -> list[Result]:
@@ -247,10 +251,9 @@ def _end_or_retry(ledger: Ledger, row: TaskRow, ruling: Ruling, item: FinishItem
 
 
 def _priority_of_retry(ledger: Ledger, row: TaskRow) -> dict[str, int]:
-    """Returns the columns that lower a retry's priority by one, if its queue is set to do that."""
     if _read_retry_priority(ledger, row.queue_id) != RetryPriority.LOWER:
         return {}
-    # Under the policy STRICT, the tier is the negated priority, so the two must change together.
+    # Only STRICT namespaces allow LOWER. There the tier is the negated priority, so the two must change together.
     is_ordered_by_priority = row.tier == -row.priority
     if not is_ordered_by_priority or row.priority <= STRICT_PRIORITY_MIN:
         return {}
@@ -280,7 +283,7 @@ def _error_to_store(row: TaskRow, ruling: Ruling, item: FinishItem | None) -> St
     own_code = ruling.error_code
     is_lost = ruling.attempt_state is AttemptState.LOST
     if not own_code:
-        # A loss that a worker reports must look like an expired lease, which has no report.
+        # An expired lease stores no error on the task here. Neither does a loss that the worker has reported.
         return _NO_ERROR if is_lost else reported
     own_takes_precedence = is_lost or ruling.state is TaskState.FAILED or own_code == STEP_UNKNOWN
     if reported.json is not None and not own_takes_precedence:

@@ -1,4 +1,8 @@
-"""Turns a Celery message into a submission, and writes it to the outbox together with its delivery."""
+"""Turns a Celery message into a submission, and writes it to the outbox together with its delivery.
+
+A *workflow key* is the idempotency key of a message that one of Orbit's workflows sends. It is the same in every
+attempt (see `workflow_ids.py`), so its entry may exist already. Every other message gets a new key.
+"""
 
 import json
 import logging
@@ -109,8 +113,9 @@ _batch: ContextVar[_GroupBatch | None] = ContextVar("orbit_celery_batch", defaul
 def send(message: Message, queue: str) -> None:
     """Write the message in the current transaction, if there is one. Raises ConfigError."""
     scope = tenants.current_scope()  # The project may keep its active tenant in this thread.
+    # The message records its tenant, so that the worker can activate it.
     prepare = partial(_prepare, tenants.marked(message, scope), queue, scope, workflow_ids.key_of(message))
-    outgoing = call_anywhere(prepare)
+    outgoing = call_anywhere(prepare)  # It may make queries, which Django forbids in an event loop.
     defer = _defer.get()
     is_deferred = defer(outgoing)
     if is_deferred:
@@ -123,7 +128,10 @@ def send(message: Message, queue: str) -> None:
 
 
 def intercepted_by(defer: Callable[[Outgoing], bool]) -> AbstractContextManager[object]:
-    """Offer each message that the block sends to `defer`. If that returns True, the caller must `write` it later."""
+    """Offer each message that the block sends to `defer`. If that returns True, the caller must `write` it later.
+
+    The worker uses this to commit a task's retry, or the next task of its chain, together with its result.
+    """
     return _defer.set(defer)
 
 
@@ -160,7 +168,8 @@ def _write_with_retries(messages: Sequence[Outgoing]) -> None:
         if entries.find(reference_of(messages[0].key)) is None:
             write(messages)
 
-    # `retrying` calls the first function, and after a lost connection the second.
+    # `retrying` calls the first function, and after a lost connection the second. It serves every sender, but only in
+    # Celery beat does it wait for an outage to end.
     outside_event_loop(partial(beat.retrying, partial(write, messages), write_if_missing))
 
 
@@ -195,6 +204,7 @@ def _insert_one(outgoing: Outgoing) -> None:
 def _insert_many(messages: Sequence[Outgoing]) -> None:
     statements.insert([_delivery_for(outgoing) for outgoing in messages])
     new_entries = [batches.new_entry(outgoing.key, outgoing.task) for outgoing in messages]
+    # The keys are new, so no stored call needs to be compared with other forms of these.
     batches.add_many(new_entries, other_forms=lambda index: (), backend=orbit_backend().alias)
     for outgoing in messages:
         note_sent(outgoing.message.id)
@@ -225,9 +235,10 @@ def _prepare(message: Message, queue: str, scope: Scope, workflow_key: str | Non
     app = celery_app()
     # The ID alone will not do as a key: Celery runs a task again if its ID is reused.
     key = workflow_key or new_outbox_key(label=message.id)
-    warn_about_choice(app)
-    message = classified(app, message)
+    warn_about_choice(app)  # The project may have several Celery apps.
+    message = classified(app, message)  # This notes whether its arguments are secret.
     with masking_errors_of(message):
+        # `scope` adds the tenant from CURRENT_TENANT to the keys and tags.
         return Outgoing(message, key, scope.submission(_submission(app, message, queue, key)))
 
 
@@ -250,12 +261,14 @@ def _submission(app: Celery, message: Message, queue: str, key: str) -> SubmitTa
         else:
             submission = options.apply(submission, (), {})
     check_submission(submission)
+    # A tenant can also be named in the message's headers, and then becomes part of the unique key.
     return tenants.within_tenant(submission, message, app)
 
 
 def continuing(delivery: Delivery) -> AbstractContextManager[object]:
     """Make the messages that the block writes belong to the canvas of `delivery`.
 
-    They get its `origin_at`, because an expired revocation still applies to a canvas that was sent before its expiry.
+    They get its `origin_at`, the time at which the canvas was first sent. A revocation that had not expired by then
+    applies to all the steps, however late they are sent.
     """
     return _continued.set(delivery)

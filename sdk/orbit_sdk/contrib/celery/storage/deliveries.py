@@ -1,5 +1,8 @@
 """Reads deliveries, and moves them between their stages.
 
+A *stage* is a finer form of the row's `state`. Stages that share a state are told apart by a *mark*, which is a special
+value in the column `outcome` or `worker`. `stages.py` lists the stages, their marks and the allowed transitions.
+
 Several attempts and the synchronizer may compete for one delivery. So each change either locks the row, or returns
 False if the row has changed since it was read.
 """
@@ -46,7 +49,7 @@ class Conclusion:
 def start_first(ctx: Context, reference: str) -> Delivery | None:
     """Start and return a delivery that has never run, which needs no lock. Return None for any other."""
     running = _running(ctx)
-    # The row is not read first, so it may be in any of the stages that are stored as WAITING.
+    # The row is not read first, so assert that START is allowed from every stage whose state is WAITING.
     for source in stages.WAITING:
         stages.check(Transition.START, source, stages.stage_in(running))
     as_sent = {"reference": reference, "state": DeliveryState.WAITING, "task_id": "", "has_ended": False}
@@ -85,7 +88,7 @@ def end(delivery: Delivery, conclusion: Conclusion) -> bool:
         fields.update(has_ended=True, has_succeeded=delivery.has_succeeded or conclusion.state is DeliveryState.SUCCESS)
     if conclusion.retry is not None:
         fields["retry"] = json.dumps({**conclusion.retry.as_payload(delivery.reference), _SENT_BY: delivery.attempt})
-    # OVERRULE replaces a stored result with Orbit's final state.
+    # A delivery that already has a result is overruled when the synchronizer finds another final state in Orbit.
     transition = Transition.END if stages.allows(Transition.END, delivery) else Transition.OVERRULE
     return _update_row(transition, delivery, fields)
 
@@ -106,12 +109,11 @@ def link(delivery: Delivery, task_id: str) -> bool:
 
 
 def purge(locked: list[Delivery]) -> list[Delivery]:
-    """Mark the deliveries that are still queued as purged, and return them."""
     return _update_allowed(Transition.PURGE, locked, stages.purged_mark(time.time()))
 
 
 def leave_queue(locked: list[Delivery]) -> None:
-    """Mark the deliveries that are still queued as canceled, so that their queues' lengths leave them out."""
+    """Take canceled deliveries out of their queues' lengths at once. `end_canceled` ends them later, in batches."""
     _update_allowed(Transition.CANCEL, locked, stages.CANCELED_MARK)
 
 
@@ -163,7 +165,7 @@ def locked(ctx: Context, reference: str) -> Iterator[Delivery]:
         _recreate(ctx, reference)
     row = Delivery.objects.filter(reference=reference)
     with read_committed():
-        entries.begin_writing(row.db)
+        entries.begin_writing(row.db)  # SQLite has no row locks, so this takes its write lock.
         yield row.select_for_update().get()
 
 

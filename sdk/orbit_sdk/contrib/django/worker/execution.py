@@ -200,7 +200,9 @@ def run_attempt(
         if is_suspension(error) or is_simulated_crash(error):
             raise
         if options.retry_on and not retry_on_applies_on_request(task, backend):
-            # The call may have chosen `RetryPolicy.on_request()`, to which a `retry_on` from DEFAULTS does not apply.
+            # With `RetryPolicy.on_request()`, an exception in `retry_on` requests a retry. This `retry_on` comes from
+            # the setting DEFAULTS and is meant for tasks that are safe to repeat, so that request is cleared. Other
+            # policies ignore the request, so the call's policy need not be checked.
             require_explicit_retry(ctx, error)
         reported = _exception_to_report(error, ctx)
         # Tell the worker the outcome first, so that it can report it even if the signal's receivers block.
@@ -255,6 +257,7 @@ def _call_task(
         AttemptState(ctx).forbid_steps()
     with (
         attempt(ctx, ctx.args, ctx.kwargs, options=options, middleware=middleware, task_context=context),
+        # The tenant is also active in the functions that the task passes to a thread pool.
         tenant_activation.in_thread_pools(backend.options, context.tenant, context),
     ):
         args = [context, *ctx.args] if task.takes_context else ctx.args
@@ -286,7 +289,7 @@ def _call_async(function: Callable[[], Awaitable[object]], ctx: Context) -> obje
 
 async def _until_timeout(call: Awaitable[Any], ctx: Context) -> Any:
     """Await an async task, and cancel it if its attempt times out. No other request to stop interrupts it."""
-    follow_coroutine(ctx)
+    follow_coroutine(ctx)  # If the task hangs, the log shows this coroutine's stack instead of the thread's.
     scope = asyncio.timeout(None)
 
     async def watch() -> None:
@@ -315,6 +318,7 @@ def _with_tenant(backend: BaseTaskBackend, result: OrbitTaskResult, ctx: Context
 def _send_signal(name: str, backend: BaseTaskBackend, result: OrbitTaskResult, ctx: Context) -> None:
     try:
         tenant = _with_tenant(backend, result, ctx) if signals.has_receivers(name) else nullcontext()
+        # Receivers are no part of a workflow, so their calls must not get its repeatable idempotency keys (`unkeyed`).
         with tenant, without_error_mail(backend, result), workflow_calls.unkeyed():
             signals.send(name, type(backend), result)
     except BaseException:  # Django catches only Exception, and a receiver may raise SystemExit or Unknown.
@@ -330,7 +334,8 @@ def _exception_to_report(error: BaseException, ctx: Context) -> BaseException:
         return error
     report = report_of_exception(error, asked_to_stop=False, with_traceback=False)
     details = {"exception_class": class_path(type(error)), "traceback": truncated_traceback(error)}
-    # A workflow's retry would replay its recorded steps, such as a failed child, and fail in the same way.
+    # `report.retryable` is False for ChildFailed and WaitTimeout. A workflow's retry would read the same records and
+    # fail in the same way.
     retryable = state.may_retry and (report.retryable or not state.has_steps)
     return Fail(report.code or "ERROR", report.message, details=details, retryable=retryable)
 
@@ -346,11 +351,7 @@ def _record_success(result: OrbitTaskResult, ctx: Context, value: Any) -> None:
 def _record_exception(
     result: OrbitTaskResult, ctx: Context, options: TaskOptions, error: BaseException, reported: BaseException
 ) -> None:
-    """Give the result the state and the error that Orbit will store.
-
-    `error` is what the task raised. `reported` is a `Fail` for it, or the same if it is one of the SDK's own
-    exceptions.
-    """
+    """`error` is what the task raised, and `reported` is what `_exception_to_report` has made of it."""
     if ctx.cancel_reason == _LEASE_LOST:
         return  # Orbit decides the outcome.
     if is_unknown(reported):

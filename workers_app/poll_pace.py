@@ -5,7 +5,7 @@ poll in three cases:
 
 - The listener has not shown lately that it works (`trust_for`).
 - Events have just arrived (`expect_events`). Their sender skips notifications for a moment, so more may follow.
-- A poll has found events that nothing had announced (`note_events`).
+- A read has found events that nothing had announced (`note_events`).
 
 To *poll* is to read the events at every tick. Otherwise a server reads them only once for each `request_read`. If it
 also has had no activity for ACTIVE_SECONDS, it is *quiet*, and its timers wait longer.
@@ -91,7 +91,7 @@ class PollPace:
             timer.hurry()
 
     def note_events(self) -> None:
-        """Records that a poll has found events. If no notification announced them, their writer probably sends none."""
+        """Records that a read has found events. If no notification announced them, their writer probably sends none."""
         # A notification would have made `must_poll` true.
         if not self.must_poll and monotonic() - self._announced_at > OWN_SECONDS:
             self._unannounced_at = monotonic()

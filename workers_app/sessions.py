@@ -154,8 +154,8 @@ def close_session(
             if resumed_session is not None:
                 # This server may have claimed more until it noticed the takeover. Those tasks are not in the `welcome`.
                 first_id_after_resume = ids.id_floor(from_datetime(resumed_session.connected_at))
-                # `unsent` marks an attempt that a claim has started but that never ran. Its start is undone in any
-                # case.
+                # An `unsent` attempt was started by a claim, but the worker never got its offer. So its start can be
+                # undone even after a takeover.
                 to_release = [ref for ref in unstarted if ref.unsent or ref.attempt_id >= first_id_after_resume]
         if to_release:
             ledger = Ledger(tx)

@@ -1,7 +1,7 @@
 """Checks the rules of the lifecycle's tables, and registers them with `orbit_check`, retention and the dashboard.
 
-Retention deletes old receipts and delivered notifications, and keeps usage and all intents. Deleting a receipt is safe,
-because a repeated report has an old revision and is ignored.
+Retention deletes the old receipts of storage nodes' reports, and the delivered notifications of downloads' statuses. It
+keeps usage and all intents. Deleting a receipt is safe, because a repeated report has an old revision and is ignored.
 """
 
 from collections import Counter

@@ -152,7 +152,7 @@ def _deliver_webhooks() -> None:
 
 
 def _observe() -> None:
-    # The result is dropped, because it does not mean that more work remains.
+    # An observation measures the system for `/metrics`. The result is dropped, as it does not mean that work remains.
     observation.observe_if_due()
 
 

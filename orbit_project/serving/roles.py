@@ -145,6 +145,7 @@ def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
 
 
 def _metrics_part(load: Load) -> LoopsPart:
+    # `counting` stores the throughput counts, and `naming` looks up the queue and handler names for the metrics.
     metrics_loops = [counting(load), naming(load)]
     if settings.METRICS_ARE_SHARED:
         metrics_loops.append(metrics.storing(load))
@@ -152,7 +153,6 @@ def _metrics_part(load: Load) -> LoopsPart:
 
 
 def _parts_for_database(incarnation: str, load: Load) -> list[Part]:
-    """Returns the parts that only some database engines need."""
     parts: list[Part] = []
     dialect = backend_of(connections[DATABASE]).dialect
     if not dialect.has_single_writer:  # These loops spare concurrent writers the lock on a queue's row.

@@ -5,8 +5,14 @@ applied one by one.
 
 A row must be sent again unless its answer is *final*: DONE or REFUSED. The calls of one sequence keep their order, and
 so do the commands of one *subject*, a task or schedule. So after an answer that is not final, the later ones are not
-tried, and are answered WAITING. A row's *position* is its place in the outbox, by which Orbit recognizes one that is
-*overtaken*, arriving after a newer one.
+tried, and are answered WAITING. Otherwise, a row is answered LATER if it needs a backoff, UNANSWERED if Orbit could not
+decide on it, and UNFINISHED if it is a cancel that has more to do.
+
+A row's *position* is its place in the outbox, by which Orbit recognizes one that is *overtaken*, arriving after a newer
+one.
+
+A task's schedule is stored as a *plan* named `<task>:<schedule>`. If the task was renamed, a plan can also exist under
+each of its former names.
 """
 
 import hashlib
@@ -101,9 +107,9 @@ class _Signal(Message, tag_field="kind", tag="SIGNAL"):
 
 
 class _Schedule(_Placed, tag="SCHEDULE"):
-    reference: Id
-    name: str
-    deleted: _Names  # plans to delete
+    reference: Id  # a digest of the schedule's name, without the task's
+    name: str  # the plan's name
+    deleted: _Names  # the plans under former names, which would keep firing; in a deletion, also `name`
     times: Raw  # the plan's `schedule`, as JSON
     task: Omittable[Raw] = None  # absent in a deletion
     own_options: Omittable[_Names] = None  # the members of `task` that deploys must not change
@@ -173,7 +179,7 @@ class Delivery:
             enqueued_at=position.written_at + clock_correction,
             from_acceptance=row.from_acceptance,
             position=position,
-            # A call that was canceled in the outbox becomes a tombstone.
+            # A call that was canceled in the outbox becomes a tombstone. Only the actor and the reason matter here.
             canceled_by=None if row.cancel is None else StandingCancel(0, Criteria(), self.actor, row.cancel.reason),
         )
 
@@ -186,7 +192,7 @@ class Delivery:
                 answers.append(
                     Answer(Status.UNANSWERED, code=submission.STOPPED_CODE, message=submission.STOPPED_MESSAGE)
                 )
-            elif isinstance(result.error, Unauthenticated):
+            elif isinstance(result.error, Unauthenticated):  # The call is not at fault, so it counts as not tried.
                 answers.append(Answer(Status.WAITING))
             elif call.canceled_by is not None and isinstance(result.error, PermissionDenied):
                 answers.append(Answer(Status.REFUSED, code=CANCEL_REFUSED, message=result.error.message))
@@ -240,7 +246,6 @@ class Delivery:
         return subjects | {index: row.reference for index, row in rows.items() if isinstance(row, _Schedule)}
 
     def _cancel(self, cancels: Sequence[tuple[str, CancelRequest]]) -> dict[str, Answer]:
-        """Applies the cancels together, combining those of one task. Returns the answers by task ID."""
         requests: dict[str, CancelRequest] = {}
         for task_id, request in cancels:
             requests[task_id] = requests[task_id].combined_with(request) if task_id in requests else request
@@ -267,13 +272,10 @@ class Delivery:
         return Answer(Status.DONE)
 
     def _change_schedule(self, row: _Schedule, outbox: str) -> Answer:
-        """Sets the plan `row.name` if the row has a task, and deletes the plans in `row.deleted`.
-
-        An overtaken change does nothing, and is answered DONE.
-        """
+        """An overtaken change does nothing, and is answered DONE."""
         principal, task = self.principal, text_of(row.task)
-        # `require_latest` stores the position under each name, or raises Overtaken.
-        # `row.reference` cannot replace the names, because equally named schedules of other tasks share it.
+        # `require_latest` runs first in each transaction, and stores the position or raises Overtaken. Positions are
+        # kept by plan name, because `a:daily` and `b:daily` have the same `row.reference`.
         names = {row.name, *row.deleted}
         require_latest = partial(editing.advance_position, principal.namespace_id, names, row.position_in(outbox))
         try:
@@ -295,6 +297,7 @@ class Delivery:
                         first=require_latest,
                     )
                 # When a task is renamed, its plans are renamed too, so a deletion also looks under their later names.
+                # A row with a task must not do that, or it could delete the plan that it has just set.
                 for name in row.deleted:
                     for plan_id in editing.ids_of(principal, name, renamed=task is None):
                         deletion.delete_plan(principal, plan_id, actor=self.actor, first=require_latest)

@@ -53,8 +53,7 @@ class AttemptRef:
     namespace_id: str
     # True in a release that must undo the attempt's start: the claim has started it, but its code never ran.
     unsent: bool = False
-    # Whether a claim may have started the task even though it is not safe to repeat. Otherwise, `unsent` is ignored for
-    # such a task.
+    # Whether `unsent` also applies to a task that is not safe to repeat. Claims start those only for some workers.
     may_be_unsafe: bool = False
     queue_scope: frozenset[str] | None = None  # the queues that the worker's credential is limited to; None for all
 

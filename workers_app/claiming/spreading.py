@@ -8,8 +8,8 @@ that it has left before, or for tasks that would have to wait in its reserve.
 may be the only worker. Every server claims for its free slots once per cycle, so no other worker is free for such a
 task, and servers need not tell each other which workers are silent.
 
-`Races` makes a server read a busy event tail less often while other servers win the races for the tasks announced
-there.
+`Races` saves a server from claims that find nothing. It reads a busy event tail less often while other servers are
+first to claim the tasks announced there.
 """
 
 from bisect import bisect_left

@@ -1,7 +1,8 @@
 """Commits the messages of all connections in batches.
 
 An application's finishes, releases and starts share a transaction, a *cycle*. If the next claim is for a finishing
-worker, the dispatcher *lends* it to the cycle. Lease renewals have their own thread, and can borrow others.
+worker, the claim scheduler (`Dispatcher`) *lends* it to the cycle, which saves a commit. Lease renewals have their own
+thread, and can borrow others.
 
 No thread waits for a locked task, and each application has a fair share of the threads, so a long lock on one's rows
 does not delay the others.

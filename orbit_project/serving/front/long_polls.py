@@ -73,7 +73,7 @@ class LongPolls:
         """Waits until the key changes, the time runs out or the node drains.
 
         Returns True if the request's next run must be final, False after a change, and None if it cannot wait at all. A
-        change ends the wait only after `seconds_min`.
+        change ends the wait only after `seconds_min`, so that a busy feed does not rerun the request continuously.
         """
         began_at = time.monotonic()
         until = arrived_at + min(wait.wait_ms, limits.WAIT_MS_MAX) / 1000

@@ -1,8 +1,8 @@
 """Parses a subscriber's request, and selects its messages from the pages of the feed.
 
-If retention deletes an entry that a subscriber has not read, that *gap* ends the subscription. An entry from before the
-time `complete_from` causes no gap if it is deleted, but is still sent if it exists. A `Start`, which a cursor encodes,
-is a place together with that time.
+If retention deletes an entry that a subscriber has not read, that *gap* ends the subscription. The subscriber is owed
+every entry from the time `complete_from` on. An earlier one is sent if it exists, but causes no gap. A `Start`, which a
+cursor encodes, is a place together with that time.
 """
 
 import time

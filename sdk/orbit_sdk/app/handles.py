@@ -171,6 +171,8 @@ class FoundHandle(TaskHandle[Any]):
 
 
 class Found(NamedTuple):
+    """A task that was looked up by its ID, with the name and version of its handler."""
+
     handle: TaskHandle[Any]
     name: str
     version: str

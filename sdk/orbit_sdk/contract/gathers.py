@@ -1,8 +1,9 @@
 """Builds the idempotency keys of a gather's children, and its *parts*: step records that list some of the children.
 
-A finished gather has one step record under its own name. A worker submits children first and records them afterwards.
-If the task ends in between, only their keys show which gather they belong to. The keys contain the parent's ID, so a
-replay, which has a new ID, would submit the children again. To prevent that, it gets a part that lists them.
+A worker submits a gather's children, and then lists them in one step record under the gather's name. If it must wait
+for room in a queue first, it records a part. If the task ends before either record, only the children's keys show which
+gather they belong to. The keys contain the parent's ID, so a replay, which has a new ID, would submit the children
+again. To prevent that, it gets a part that lists them.
 """
 
 import re

@@ -46,7 +46,6 @@ class KeyedCall(NamedTuple):
         return self.result_of(option, name, check) if callable(option) else option
 
     def result_of(self, function: Callable[..., str], name: str, check: Check = checked_name) -> str:
-        """Apply a key function, and check that its result is a valid key."""
         return check(self.value_of(function, name), f"the result of the {name} function")
 
     def value_of(self, function: Callable[..., object], name: str) -> object:
@@ -103,7 +102,8 @@ def key_of_arguments(
     defaults = parameters.defaults_for(json_args)
     with_default = json_by_name.keys() & defaults.keys()
     left_out = {name for name in with_default if _is_default(original_by_name[name], defaults[name])}
-    # An ignored positional argument stays in if a decorator may have moved it: it could belong to another parameter.
+    # A decorator may insert arguments, so behind one, the names of positional arguments are only presumed. Such an
+    # argument is not ignored, because it could belong to another parameter.
     left_out |= set(ignored).intersection(parameters.positional) - parameters.presumed_positions
     return _digest({name: value for name, value in json_by_name.items() if name not in left_out})
 

@@ -138,7 +138,7 @@ class ScheduleSync:
 
     def _sync(self, client: OrbitClient, worker_id: str) -> PlanSync:
         if self._schedules is None:
-            # `find` must succeed only once. If this worker's set changed, Orbit would think that it runs newer code.
+            # The first result is kept. If this worker's set changed, Orbit would think that it runs newer code.
             self._schedules = self._find()
         plans = {schedule.name: schedule.definition(client) for schedule in self._schedules}
         aliases = {

@@ -264,7 +264,7 @@ class Runtime:
             self._rest = None
 
     def _collect(self) -> None:
-        self._blockages.report_stall()  # First, so that the log can still name the handler that caused a stall.
+        self._blockages.report_stall()  # First, so that the log can still name the handler that stalled this loop.
         self._inbox.forward_updates()
         self._attempts.report_ended()
         # The slots of children that are still starting get no task yet.

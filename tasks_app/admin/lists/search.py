@@ -46,7 +46,7 @@ class SearchMode:
     """One way to interpret a search term. `find(request, filtered_rows, term)` returns None if nothing matches."""
 
     name: str
-    label: Any  # None for a mode that the page does not offer by itself
+    label: Any  # None leaves the mode out of the menu, but "Everything" still tries it.
     find: Callable[[HttpRequest, QuerySet[Any], str], Match | None]
 
 

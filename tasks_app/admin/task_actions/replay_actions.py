@@ -65,7 +65,7 @@ class EditingReplay(AdminAction):
 
 
 def _is_replayable(task: Task) -> bool:
-    # If A was retried as B and Undo canceled B, A can be replayed again. Replaying B too would do the work twice.
+    # If `task` is a replay that Undo has canceled, its original can be replayed again. Both would do the work twice.
     return not (task.replayed_as or task.erased_at) and task.state in REPLAYABLE and not replays.was_undone(task)
 
 

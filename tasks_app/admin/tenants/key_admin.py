@@ -42,7 +42,7 @@ class PausedFilter(filters.OnlyFilter):
     condition = Q(paused=True)
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        # Otherwise the list would filter only part of the table, and could miss a paused key.
+        # Without this mark, each page scans only a limited part of the table, and could miss a paused key.
         mark_indexed(request)
         return super().queryset(request, queryset)
 

@@ -1,7 +1,7 @@
 """Reads the fairness keys whose turn is next in a queue, without locks.
 
-The stored rows lack this transaction's changes, and those that this server has committed but will write later
-(`deferred`). Both are applied to what is read.
+The stored rows lack two kinds of *unwritten* changes, which are applied to what is read: this transaction's own
+(`changes`), and those that this server's earlier transactions have committed but deferred (`deferred.unwritten`).
 """
 
 import time
@@ -39,7 +39,7 @@ class Backlog(NamedTuple):
     group: Group
     turn: int
     turn_at: int  # when it got that turn; this breaks ties
-    opens_at: int  # `backlogs.OPEN`, or until when the key is closed
+    opens_at: int  # `backlogs.OPEN` (0), or until when the key is closed
     gate: KeyGate
 
 
@@ -74,8 +74,9 @@ def read_first_keys(
 ) -> Read[FirstKeys]:
     """Returns the keys that could get one of the claim's slots.
 
-    It omits the `skipped` backlogs, which an earlier read found closed or without tasks. A `Seek` is a lane and handler
-    that the worker takes. For each seek, it reads `extra_rows` more backlogs than the claim needs.
+    It omits the `skipped` backlogs, which an earlier read found closed or without tasks. A `Seek` is the range of the
+    claim index for one queue, lane and handler. For each seek, it reads `extra_rows` more backlogs than the claim
+    needs, to make up for keys that are near their limits.
     """
     tx = ledger.tx
     changes = ledger.keys.for_queue(queue_id)
@@ -148,8 +149,8 @@ def _reopen_due_keys(ledger: Ledger, queue_id: str, found: Iterable[Backlog], ca
 def _expects_empty_rows(queue_id: str, *, has_found_some: bool) -> bool:
     """Whether the query should leave out backlogs without tasks. That slows it down, but saves a second read.
 
-    Servers that defer their changes leave the rows of emptied keys behind for a while. Once a claim has met some
-    (`has_found_some`), the check stays on for `_CHECK_ROWS_SECONDS`.
+    Servers that defer their changes leave the rows of emptied keys behind for a while. Once a claim has had to skip
+    an empty or closed row (`has_found_some`), the check stays on for `_CHECK_ROWS_SECONDS`.
     """
     if not deferred.applies_to(queue_id):
         return False
@@ -187,7 +188,6 @@ def _backlogs_query(
     *,
     skips_empty: bool,
 ) -> Query:
-    """Selects the backlogs that are due to reopen, the first open ones of each seek, and those of `changed` keys."""
     select = (
         "SELECT backlog_ref, b.fairness_key, lane, handler_ref, tier, share, turn, turn_at, opens_at,"
         f" {key_gates.KEY_COLUMNS} FROM orbit_key_backlog b{{}} LEFT JOIN orbit_fairness_key k"
@@ -205,7 +205,8 @@ def _backlogs_query(
                 f"{in_order} AND opens_at = %s AND lane = %s AND handler_ref = %s{urgency}"
                 " ORDER BY tier, share, turn, turn_at LIMIT %s"
             )
-            # A key that is served in one tier ranks lower in the next, so each task can make one more row necessary.
+            # A key has a row in each tier. Claiming its task in one tier raises its share, so a key further down may
+            # beat it in the next. Each task can thus use one row and waste another.
             rows = 2 * capacity.remaining if capacity.has_tiers else wanted
             params += [queue_id, backlogs.OPEN, lane, handler_ref, rows + extra_rows]
     if changed:
@@ -228,7 +229,7 @@ def _backlogs_from(
     changes: Mapping[str, KeyChange],
     slots: Mapping[str, int],
 ) -> Read[list[Backlog]]:
-    """Returns the rows with their gates. `slots` counts the tasks of the keys whose stored shares are out of date."""
+    """`slots` counts the tasks of the keys whose stored shares are out of date."""
     gates: dict[str, KeyGate] = {}
     limited: dict[str, KeyGate] = {}
     for row in rows:
@@ -252,14 +253,18 @@ def _backlogs_from(
 def _unwritten_backlogs(
     tx: Tx, queue_id: str, changes: Mapping[str, KeyChange], found: Mapping[tuple[str, Group], Backlog], clock: int
 ) -> list[Backlog]:
-    """Returns the backlogs that this transaction has created but not stored, as when a finish frees a resource key."""
+    """Returns the backlogs that this transaction has created by freeing a resource key.
+
+    A task that waited for that key moves to the lane KEYED. A claim in the same transaction must see the task, although
+    its fairness key may have no row for that lane yet.
+    """
     keyed_groups = [
         (key, group) for key, change in changes.items() for group in change.groups if group.lane == Lane.KEYED
     ]
     missing = [key_and_group for key_and_group in keyed_groups if key_and_group not in found]
     if not missing:
         return []
-    # A new backlog is a copy of any other backlog of its key, the *model*.
+    # All backlogs of a key have the same turn and gate, so a new one is a copy of a *model*, with its group replaced.
     model_by_key = {backlog.key: backlog for backlog in found.values()}
     unread_keys = {key for key, _ in missing} - model_by_key.keys()
     for key, gate in key_gates.read(tx, queue_id, unread_keys).items():
@@ -268,9 +273,9 @@ def _unwritten_backlogs(
         model_by_key[key] = Backlog(
             None, key, min(change.groups), turn, tx.now_us, backlogs.OPEN, _after_change(gate, change)
         )
-    # All backlogs of a key have the same turn and gate.
     return [model_by_key[key]._replace(backlog_ref=None, group=group) for key, group in missing]
 
 
 def _after_change(gate: KeyGate, change: KeyChange | None) -> KeyGate:
+    # A claimed task counts in both: `running` is checked against `max_running`, and `reserved` against the budget.
     return gate if change is None else gate.after(running=change.unwritten_slots, reserved=change.claimed)

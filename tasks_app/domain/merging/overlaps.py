@@ -1,7 +1,7 @@
 """Handles the cases in which two unfinished tasks have the same unique key.
 
 The key's row can name only the newest task, so the loan records the other. A claim reads both rows, and keeps the two
-tasks from running at once (`earlier_runs.py`). A borrower is one of these:
+tasks from running at once (`earlier_runs.py`). The task in the loan, the *borrower*, is one of these:
 
 - An older task that was UNKNOWN or stopping when a call took its key.
 - The replay of a failed task that halts its sequence, if a task behind it has taken the key. Refusing the replay as a
@@ -91,7 +91,6 @@ def postponements(tx: Tx, tasks: Iterable[TaskRow]) -> dict[str, int]:
 
 
 def with_key_of_stopping_task(tx: Tx, task_ids: Collection[str]) -> set[str]:
-    """Returns those of the tasks that have the same unique key as a stopping task."""
     if not task_ids:
         return set()
     select = (

@@ -4,8 +4,9 @@ Such a plan is named `<handler>:<schedule>`. If `shop.send` is renamed to `mail.
 *moves*: it becomes `mail.send:daily`, and keeps its ID, its pause and its fire times.
 
 An option can be a function of the plan's arguments, so only a worker can compute it. A sync therefore hands the
-source's newest worker some plans (`to_refresh`), and its next sync brings their options (`refresh`). If a plan's own
-options were not named, they are those in which it differs from the code at its first refresh.
+source's newest worker some plans (`to_refresh`), and its next sync brings their options (`refresh`). A plan keeps the
+options that its caller has chosen. If the request that set it did not list them, they are those in which it differs
+from the code at its first refresh.
 
 Everything here runs in a sync, which has locked the namespace's row.
 """

@@ -6,7 +6,8 @@ There are two races:
 - A task can move from one kind of work to another, for example when a sweep makes it ready. Separate queries could miss
   it in both places, so one statement checks every kind.
 - The clock is read before that statement. A row that is written in between may be due at once, but later than the time
-  that was read. So some filters also match a row that was already due when it was written.
+  that was read. So the filters with `F("opened_at")` and `F("updated_at")` also match a row that was already due when
+  it was written.
 """
 
 from collections.abc import Collection, Sequence
@@ -36,7 +37,7 @@ from tasks_app.states import Lane, TaskState
 
 
 class Due(Enum):
-    """The kinds of work that can be left. If there are several, `find` reports one of them."""
+    """A worker waits for TASKS without a time limit, and for the other kinds of work only for a while."""
 
     TASKS = "TASKS"  # The worker runs a task, or can start one as soon as the limits allow.
     MAINTENANCE = "MAINTENANCE"  # A server has yet to fire a schedule, sweep a task or wake a parent.
@@ -67,12 +68,12 @@ def find(
     tasks = Task.objects.filter(queue_id__in=existing_queues)
 
     open_queues = [queue_id for queue_id, closed in is_closed.items() if not closed]
-    # The lane precedes the handler in the claim index. The filter lists every lane, so that the database can seek to
-    # these handlers instead of reading the backlogs of others.
+    # The lane precedes the handler in the index of READY tasks. The filter lists every lane, so that the database can
+    # seek to these handlers instead of reading the backlogs of others.
     ready = _unblocked(namespace, now_us).filter(
         queue_id__in=open_queues, lane__in=Lane.values, handler__in=handler_refs
     )
-    ready = ready.filter(dispatch_at__isnull=False)  # Always true, but PostgreSQL needs it for the claim index.
+    ready = ready.filter(dispatch_at__isnull=False)  # Always true, but PostgreSQL needs it for that index.
     if not resource_keys:
         ready = ready.filter(resource=None)
     reserved = tasks.filter(state=TaskState.RESERVED, handler__in=handler_refs)
@@ -96,6 +97,7 @@ def find(
     kind = Case(
         When(Exists(running) | Exists(reserved) | Exists(ready), then=Value(Due.TASKS.value)),
         When(Exists(unswept) | Exists(plans) | Exists(parents) | Exists(sequences), then=Value(Due.MAINTENANCE.value)),
+        # Only a sweep can make these ready. They come after MAINTENANCE, so that they do not hide a stalled sweep.
         When(Exists(postponed), then=Value(Due.TASKS.value)),
         When(Exists(inquiries.filter(is_to_be_asked | is_being_asked)), then=Value(Due.INQUIRIES.value)),
         default=Value(Due.NOTHING.value),
@@ -104,7 +106,7 @@ def find(
 
 
 def _parents_to_check(queue_ids: list[str]) -> QuerySet[Wait]:
-    """Returns the waits whose watched child has ended."""
+    """A parent that waits for its children watches one unfinished child. Returns the waits whose child has ended."""
     live_child = Task.objects.filter(pk=OuterRef("child_id"), finished_at=None)
     # The queue comes from a subquery, because a join could begin by reading every task of the queues.
     waits: QuerySet[Any] = Wait.objects.alias(
@@ -132,7 +134,11 @@ def _has_closed_key(now_us: int) -> Exists:
 
 
 def _postponed_or_throttled(now_us: int) -> QuerySet[Task]:
-    """Returns the tasks that are still SCHEDULED, although the wait of their last attempt is over."""
+    """Returns the tasks that are SCHEDULED although they are due.
+
+    Postponing or throttling a task stores its due time in its `Wait` row, and sets a later `available_at`. That row
+    outlasts the wait, so it counts only if it belongs to the task's last attempt.
+    """
     is_due = Q(wait__until__lte=now_us) | Q(wait__until__lte=F("updated_at"))
     return Task.objects.filter(is_due, ~_has_closed_key(now_us), wait__attempt=F("attempts"), state=TaskState.SCHEDULED)
 

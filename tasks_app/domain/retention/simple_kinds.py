@@ -56,10 +56,10 @@ def expiring_by_age(
 
 
 def expiring_by_age_after_task(name: str, table: str, id_column: str, days: Callable[[], int]) -> Kind:
-    """Defines a kind of row that is deleted once it is old enough and its task has ended."""
 
     def find(tx: Tx, after: str, cutoff: int, size: int) -> Found:
         rows, continue_after = kind.oldest_rows(tx, table, id_column, "task_id", after, cutoff, size)
+        # The time is derived from the cutoff, and not read from the clock, because the cutoff may be yesterday's.
         return Found(kind.of_ended_tasks(rows, as_of=assumed_now(cutoff, days())), continue_after)
 
     return Kind(name, days, find, deleting_from(table, id_column), Scan.FROM_LAST_ROUND)
@@ -186,7 +186,7 @@ def delete_throughput(tx: Tx, spans: Sequence[Row], cutoff: int) -> int:
 def find_receipts(tx: Tx, after: str, cutoff: int, size: int) -> Found:
     """Finds the old idempotency records of ended tasks, except those whose keys a workflow or a parent may repeat.
 
-    Such a key contains the ID of the task that first used it. That task exists for as long as it or its replay can run.
+    Such a key contains the ID of the calling task, which exists for as long as it or its replay can run.
     """
     columns = "task_id, idempotency_key"
     rows, continue_after = kind.oldest_rows(tx, "orbit_idempotency_record", "record_id", columns, after, cutoff, size)

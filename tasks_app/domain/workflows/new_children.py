@@ -94,7 +94,8 @@ def _may_publish(tx: Tx, principal: Principal, parent: TaskRow, request: SubmitR
 def _child_of_replay(tx: Tx, principal: Principal, parent: TaskRow, submission: Submission) -> NewChild:
     """Compares a submission with the child that an original of its parent has submitted in its place.
 
-    Raises IdempotencyConflict if the earlier child is another call, as a later attempt of the same parent would.
+    Raises IdempotencyConflict if the two are different calls, just as it would for two attempts of one parent.
+    `first_task_id` is the task that began the parent's work, or None unless the parent is a replay that continues it.
     """
     first_task_id, is_corrected = Task.objects.values_list("first_task_id", "is_corrected").get(pk=parent.task_id)
     earlier = None if first_task_id is None else _earlier_record(tx, parent, first_task_id, submission.key)

@@ -56,7 +56,6 @@ class Member(NamedTuple):
 
 
 def with_remainders(roots: Mapping[str, Root]) -> dict[str, Root]:
-    """Returns the roots for which an earlier walk has stored a remainder."""
     stored: set[tuple[str, bool]] = set()
     for batch in in_batches(list(roots)):
         remainders = CancelRemainder.objects.filter(root_id__in=batch)
@@ -151,7 +150,7 @@ class TreeWalk:
                 by_id, has_met_ended_task = self._relinked(seen), False
 
     def _continued_originals(self) -> dict[str, str]:
-        """Returns the originals from which the roots have inherited children, which are still linked to those."""
+        """Returns the originals from which the roots have inherited children. Those children keep their old parent."""
         originals: dict[str, str] = {}
         for batch in in_batches([task_id for task_id, root in self._roots.items() if root.follows_replays]):
             replays = with_ids(Task, batch).filter(replayed_from__isnull=False).values_list("task_id", flat=True)

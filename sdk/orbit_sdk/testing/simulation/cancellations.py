@@ -1,8 +1,8 @@
 """Cancels tasks: by a filter, with their descendants, or at a relay's request.
 
 A shared task may do the work of calls that the cancel does not mean. So a cancel only *withdraws* its own calls, and
-the task is *spared* while another remains. A call is known by the ID of the task that it created, or by its reference
-if it has joined a holder.
+the task is *spared* while another remains. The store knows a call by the ID of the task that it created, or by its
+reference if it has joined a holder.
 
 A *tree* cancel also covers the children that arrive later. An *undo* child, which reverses its parent's work, is
 spared. A cancel has *reached* a descendant that is unfinished or canceled.
@@ -84,6 +84,7 @@ def _shared_tasks(
 def _without_follow_ups(store: Store, tasks: Sequence[TaskRow], filters: Mapping[str, Any]) -> list[TaskRow]:
     """Leave out the follow-up tasks of matching tasks that were canceled, and their children."""
     # A canceled task's `on_failure` task may match the same filters, and repeating the cancel must not stop it.
+    # The idempotency key of a follow-up task names its cause, and the key's receipt has its ID.
     follow_up_ids = {
         receipt["task_id"]
         for (_operation, key), (_digest, receipt) in store.records.items()
@@ -93,17 +94,21 @@ def _without_follow_ups(store: Store, tasks: Sequence[TaskRow], filters: Mapping
 
 
 def cancel_for_relay(store: Store, requests: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """Answer a relay's batch of cancels."""
-    # `defer` is ignored. It keeps other tasks from starting between two cancels, which cannot happen in memory.
+    """Answer a relay's batch of cancels. A request's `scope` is TASK by default, or TREE or TAGGED for a tree cancel.
+
+    Its `defer` is ignored. That keeps other tasks from starting between two cancels, which cannot happen in memory.
+    """
     store.run_maintenance()
     items = []
     for request in requests:
         task = store.tasks.get(request["task_id"])
+        # As on the server, a flow without `scope` gets no answer, because its cancel must cover its descendants. The
+        # relay then sends it as a single cancel, which does.
         if task is None or (_is_flow(task) and "scope" not in request):
-            continue  # Without an answer, the relay sends this cancel again on its own.
+            continue
         latest = store.with_replays(task.task_id)[-1]
         refusal = None
-        if request.get("scope", "TASK") != "TASK":  # It asks for a tree cancel.
+        if request.get("scope", "TASK") != "TASK":
             try:
                 cancel_tree(store, task, request)
             except Refused as refused:
@@ -157,7 +162,6 @@ def _matches(task: TaskRow, filters: Mapping[str, Any]) -> bool:
 
 
 def _is_caused_by_cancel(store: Store, key: str, filters: Mapping[str, Any]) -> bool:
-    """Whether `key` belongs to the follow-up task of a matching, canceled task."""
     cause = store.tasks.get(cause_in(key) or "")
     if cause is None or "parent_task_id" in filters:
         return False
@@ -171,10 +175,6 @@ def child_counts(store: Store, task: TaskRow) -> dict[str, int]:
 
 
 def cancel_one(store: Store, named: TaskRow, request: Mapping[str, Any]) -> TaskRow:
-    """Cancel a task or its latest replay.
-
-    If it is a flow, or the request has `children`, also cancel the descendants that exist now.
-    """
     if not _is_spared_at_revision(store, named, request):
         task = store.cancel(named.task_id, request["revision"])
         if request.get("children") or _is_flow(task):
@@ -205,7 +205,7 @@ def cancel_tree(store: Store, root: TaskRow, request: Mapping[str, Any]) -> Task
         latest = store.with_replays(root.task_id)[-1]
         was_requested = latest.cancel_requested
         store.cancel(root.task_id, request["revision"])
-        # `store.cancel` has just recorded the request. Marking the tree keeps `stop` from recording it a second time.
+        # `store.cancel` has just added a CANCEL_REQUESTED event. Marking the tree keeps `stop` from adding another.
         if not was_requested:
             store.canceled_trees.add(latest.task_id)
     elif is_spared(store, root, calls):
@@ -226,7 +226,9 @@ def stop(store: Store, task: TaskRow, *, is_tree: bool) -> None:
     """Cancel one task, or ask it to stop if it runs. With `is_tree`, also cancel the children that arrive later."""
     if is_tree and task.task_id not in store.canceled_trees:
         store.canceled_trees.add(task.task_id)
-        task.cancel_requested = False  # An earlier request is recorded again, as it now covers more.
+        # An earlier request now covers more, so it gets a new event. `store.stop` adds one only if this flag is clear,
+        # and sets the flag again.
+        task.cancel_requested = False
     store.stop(task)
 
 
@@ -297,7 +299,7 @@ def _children_and_replays(store: Store, task: TaskRow) -> list[TaskRow]:
 
 
 class Calls(NamedTuple):
-    """The calls of a task that a cancel means. If it names none, it means the task itself."""
+    """The calls of a task that a cancel means. If no field is set (`not any(calls)`), it means the task itself."""
 
     references: Sequence[str] = ()
     tags: Sequence[str] = ()
@@ -318,10 +320,14 @@ def calls_of(store: Store, task: TaskRow) -> dict[str, Collection[str]]:
 
 
 def withdraw(store: Store, task: TaskRow, calls: Calls, *, own_call: bool = False) -> bool:
-    """Withdraw calls, and with `own_call` the one that created `task`. Return whether others still want its work."""
-    shared = shared_task(store, task)
+    """Withdraw calls, and with `own_call` the one that created `task`. Return whether the task is spared.
+
+    It is not spared if the cancel means the task itself, or if no call is left.
+    """
+    shared = shared_task(store, task)  # This differs from `task` only if a debounced call has superseded it.
     joined = store.joined_calls.get(task.task_id, {})
-    # A cancel means the task itself if it names no call, or one that has not joined the task.
+    # As on the server, only the reference of a joined call withdraws that call. Any other, such as that of the call
+    # that created the task, means the task itself. Superseded calls are withdrawn by tag, by parent or as `own_call`.
     means_task = not any(calls) or not joined.keys() >= set(calls.references)
     if means_task and not own_call:
         return False

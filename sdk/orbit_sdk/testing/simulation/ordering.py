@@ -71,8 +71,8 @@ def holder_of_key(tasks: Collection[TaskRow], document: dict[str, Any], *, may_b
     """Return the newest waiting or running task that has the document's unique key, unless it is being canceled.
 
     `may_borrow` ignores the tasks that wait in a sequence. It is for the replay of a task that halts its sequence: if
-    the replay joined one of those, neither would ever run. Such a replay, a *borrower*, is itself the holder only if
-    there is no other.
+    the replay joined one of those, neither would ever run. Such a replay *borrows* the unique key from them. It is
+    itself the holder only if there is no other.
     """
     active = [task for task in _with_unique_key(tasks, document) if task.state in (*NOT_STARTED, TaskState.RUNNING)]
     holders = [task for task in active if not task.cancel_requested and (not may_borrow or task.due_at_turn is None)]
@@ -88,7 +88,6 @@ def follows_stopping_task(tasks: Collection[TaskRow], task: TaskRow) -> bool:
 
 
 def replaced_by(tasks: Collection[TaskRow], submission: dict[str, Any]) -> TaskRow | None:
-    """Return the task that a debounced submission supersedes."""
     group = _with_debounce_key(tasks, submission)
     return next((task for task in group if task.state in NOT_STARTED and not task.attempts), None)
 

@@ -5,6 +5,8 @@ background thread: `run_maintenance` applies the time-based changes when a reque
 
 A task's `place` is its rank in its sequence, or 0 outside one. While it waits behind the head, `due_at_turn` keeps its
 original due time.
+
+A task is *stopping* if it was canceled but still runs. A new task with its unique key waits until it has stopped.
 """
 
 import secrets
@@ -91,7 +93,7 @@ class Store:
         self.canceled_trees: set[str] = set()  # the tasks whose later children are canceled on arrival
         self.watched_handlers: set[str] = set()  # those with an `on_failure` task
         self.on_settled_handlers: set[str] = set()
-        self.endings: dict[str, dict[str, dict[str, Any]]] = {kind: {} for kind in EndingKind}  # unconfirmed, by ID
+        self.endings: dict[str, dict[str, dict[str, Any]]] = {kind: {} for kind in EndingKind}  # by ID, until handled
         self.clock_offset = timedelta(0)
         self._advances: list[tuple[datetime, timedelta]] = []  # the real time and the length of each `advance`
 
@@ -171,6 +173,7 @@ class Store:
         call_digest = call_digest_of(submission) if operation == "task.submit" else None
         if (operation, key) in self.records:
             digest, receipt = self.records[operation, key]
+            # When a workflow repeats a call, the key alone says which call it is, so its content may differ.
             if digest != digest_of(submission) and not is_workflow_key(key):
                 raise _conflict(receipt, different_options(self._call_digests[operation, key], call_digest))
             return {**receipt, "deduplicated": True}
@@ -294,14 +297,13 @@ class Store:
         return [task, *(self.with_replays(task.replayed_as) if task.replayed_as else ())]
 
     def move(self, task: TaskRow, state: TaskState, event: str | None = None) -> None:
-        """Set a task's state, which may be its current one, and add an event, by default one named after the state."""
         had_ended = task.state in ENDS
         if task.state is TaskState.UNKNOWN and state is not TaskState.CANCELED:
-            # A newer debounced task has started meanwhile. It was noted here only to keep this task from running again.
+            # `start` may have marked it as superseded, so that a retry cancels it. Any other end is its own outcome.
             task.superseded_by = None
         task.state = state
         can_be_reconciled = task.has_reconcile if task.open_step is None else task.step_reconcile is not None
-        task.is_asked_about = state is TaskState.UNKNOWN and can_be_reconciled
+        task.is_asked_about = state is TaskState.UNKNOWN and can_be_reconciled  # A worker will decide, not an operator.
         task.revision += 1
         task.updated_at = self.now()
         task.finished_at = (task.finished_at or task.updated_at) if state in ENDS else None
@@ -312,7 +314,6 @@ class Store:
             self.record_failure(task)
 
     def add_event(self, task: TaskRow, event: str) -> None:
-        """Add an event to the feed, and record the ending that it causes for a Celery task or a settled task."""
         now = format_instant(self.now())
         own = {"cursor": f"{len(self.events) + 1:08}", "type": event, "created_at": now, "data": {}}
         self.events.append({**as_json(task, Event), **own})
@@ -338,6 +339,7 @@ class Store:
         }
 
     def start(self, task: TaskRow) -> None:
+        # An UNKNOWN task with the same debounce key must not run again after this one, so it is marked as superseded.
         ordering.pass_unknown_tasks(self.tasks.values(), task)
         self.begin_attempt(task)
         self.move(task, TaskState.RUNNING, "STARTED")
@@ -475,10 +477,11 @@ class Store:
             if task.available_at > now:
                 continue
             if not task.attempts and ordering.follows_stopping_task(self.tasks.values(), task):
-                # It stays SCHEDULED. Its waiting time in the queue counts only from when the other task has stopped.
+                # It stays SCHEDULED. Its waiting time in the queue counts only from the end of the stopping task.
                 task.available_at = now
             else:
                 task.state, task.wait = TaskState.READY, None
+        # A sensitive task keeps its payload while its `on_failure` or `on_settled` task has yet to be enqueued.
         settlements = self.endings[EndingKind.SETTLEMENT].values()
         settled_ids = {ending["task_id"] for ending in settlements if ending["handler"] in self.on_settled_handlers}
         erase_unneeded(self.tasks, {*self.endings[EndingKind.FAILURE], *settled_ids}, now)
@@ -489,7 +492,6 @@ class Store:
             raise Refused("REVISION_CONFLICT", message, field="revision", reason=message, current=str(task.revision))
 
     def cancel(self, task_id: str, revision: str) -> TaskRow:
-        """Handle the API's request to cancel a task. If the task was replayed, its latest replay is canceled."""
         named, task = self.task(task_id), self.with_replays(task_id)[-1]
         if named is not task:
             self.check_revision(named, revision)
@@ -502,7 +504,6 @@ class Store:
         return task
 
     def stop(self, task: TaskRow) -> None:
-        """Cancel a task, or only record the request if it is running or UNKNOWN."""
         if task.state is TaskState.CANCELED or task.cancel_requested:
             return
         if task.state in (TaskState.RUNNING, TaskState.UNKNOWN):
@@ -589,7 +590,7 @@ class Store:
         replay.tags = source.tags
         source.replayed_as = replay.task_id
         if with_steps:
-            replay.first_task_id = source.first_task_id or source.task_id
+            replay.first_task_id = source.first_task_id or source.task_id  # the task that began its work
             replay.steps = replays.inherited_steps(self.tasks, self.records, source)
         parent = self.tasks.get(source.parent_task_id or "")
         if parent is not None and parent.state not in ENDS:

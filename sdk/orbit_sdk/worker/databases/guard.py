@@ -107,7 +107,7 @@ def project_statements() -> AbstractContextManager[object]:
 
 @contextmanager
 def sparing_first_check() -> Iterator[None]:
-    """Save the check of a task's first query for the first query after this block.
+    """Postpone the check of a task's first query until after this block.
 
     Otherwise the block's statements would use up that check, and the session can still die after them.
     """
@@ -168,8 +168,8 @@ class Guard:
         self._requests: list[Request] = []  # the running calls of the driver, which can be nested
         self._useless_session: Any = None  # It is closed at the next opportunity outside an atomic block.
         self._is_check_due = False  # True after a task: the next statement, even an own one, gets a check.
-        # Whether the current task has made its first query. That query gets a check even if an own statement has just
-        # had one, which is why `_is_check_due` is not enough.
+        # False while the task's first query still needs a check. It gets one even if an own statement has just had one
+        # and so has cleared `_is_check_due`.
         self.has_served_task = connection.connection is not None
         self._was_cut = False  # since the last `end_work`
         self._doublings = 0

@@ -121,7 +121,7 @@ def _payload(ctx: Context, part: Mapping[str, Any], given: Sequence[Any]) -> Any
         return shortened(_with_decimals_marked(ctx, {"flow": part, "given": given}))
     args = part["args"] if part.get("immutable") else [*given, *part["args"]]
     # A value that was converted to JSON is *wrapped* in a marker. A group's results are wrapped one by one, but the
-    # task needs the list wrapped as a whole.
+    # task needs the list wrapped as a whole. `is_wrapped` is also true of a list with a wrapped item.
     args = [wrapped(unwrapped(value)) if is_wrapped(value) else value for value in args]
     return _with_decimals_marked(ctx, payload_of(args, part["kwargs"]))
 

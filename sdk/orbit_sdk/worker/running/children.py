@@ -129,8 +129,8 @@ class Child:
                         context.progress(*progress)
 
             if overseer is None:
-                # Only a Celery task sets an overseer. While it has none, it is outside its function, and the code
-                # around that function is allowed to finish.
+                # Only a Celery task sets an overseer. Without one, it is outside its function, and that code is allowed
+                # to finish. So none of the checks below apply.
                 continue
             if attempt.is_awaited and attempt.must_stop:
                 # The server has not allowed it to continue without its lease.

@@ -65,8 +65,7 @@ class ChildPublisher:
         self._credentials = credentials
         self._client = client
         self._creates_queues = False
-        # The name and priority of each App task that became a child. If such a child conflicts, `publish` tries it
-        # again without the priority.
+        # The name and priority of each App task that became a child. Releases before 1.6.0 left that priority out.
         self.declared_priorities: set[tuple[str, int | None]] = set()
         self._lock = threading.Lock()
 

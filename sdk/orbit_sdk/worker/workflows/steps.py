@@ -2,7 +2,13 @@
 
 A step, a wait or a gather takes its name (`use`), records the exceptions that the task has caught (`move_on`), and
 returns its record if it has one. Otherwise it checks for a cancel (`admit`), and runs. A hand-back, a step's backoff or
-its snooze ends the attempt with `Suspended`.
+its snooze ends the attempt with `Suspended`. A *hand-back* returns the task to its queue when the worker drains.
+
+`CaughtExceptions` learns of a step's exception from `step_ended`, records it when the task continues, and releases it
+if it ends the enclosing step or the attempt.
+
+A method that returns `Work` yields a `Call` to make or a future to wait for, such as a report's acknowledgement. Its
+driver (see `work.py`) sends back the result, or throws in the exception.
 """
 
 import asyncio
@@ -49,7 +55,7 @@ from orbit_sdk.worker.workflows.waits import SignalWaits, Waits
 from orbit_sdk.worker.workflows.work import Call, Work
 
 Store = Callable[[object], object]  # converts a step's result to its recorded form
-_REFUSALS_MAX = 10  # how often a step may be refused after a cancel
+_REFUSALS_MAX = 10  # how often a task may call a step that keeps raising Cancelled
 
 
 def _exception_changed(name: str, error: Exception) -> Fail:
@@ -140,13 +146,12 @@ class Steps:
 
     @property
     def snooze(self) -> Snooze | None:
-        """The snooze that ends the attempt, if any steps have snoozed. The one with the widest hold wins."""
+        """The snooze that ends the attempt, if any steps have snoozed. A queue's hold wins over a key's."""
         if self.open_step_error is not None:
             return None  # A snooze must not hide an unknown outcome.
         return prevailing_snooze(self._snoozes)
 
     def use(self, name: str) -> None:
-        """Reserve the name for this attempt."""
         self.raise_if_handed_back()
         if self.current in self.atomic_names:
             advice = "move it before or after that step"
@@ -167,7 +172,11 @@ class Steps:
             check.before_new_work()
 
     def move_on(self, step: str | None = None, *, is_sleep: bool = False) -> Work:
-        """Record the exceptions that the task has caught, before a step, a wait or a child can depend on them."""
+        """Record the exceptions that the task has caught, before a step, a wait or a child can depend on them.
+
+        `step` and `is_sleep` describe the next operation. Sleeping or repeating the failed step is only a retry loop,
+        so the exception can still be released if the loop gives up.
+        """
         self.raise_if_handed_back()
         handled = sys.exception()
         if self.wait and _is_suspension(handled):
@@ -185,7 +194,7 @@ class Steps:
             return _exception_changed(diverged_step, error)
         try:
             yield from self._caught.release(error)
-        except (Fail, Cancelled) as refusal:  # a step limit, or a lost lease
+        except (Fail, Cancelled) as refusal:  # The release could not be written: a step limit, or a lost lease.
             return refusal
         return error
 
@@ -200,7 +209,8 @@ class Steps:
                 yield from self._caught.task_continues()
         except (Fail, Cancelled) as refusal:
             return refusal
-        # A snooze comes first: the wait of another branch might wake its step too early, or never.
+        # A snooze comes first: the wait of another branch might wake its step too early, or never. `_signals.refusal`
+        # fails a task that waits for more signals than Orbit watches.
         snooze = prevailing_snooze([*self._snoozes, suspended])
         return snooze or self.tries.backoff or self._signals.refusal or suspended
 
@@ -255,6 +265,7 @@ class Steps:
         yield from self.move_on(name)
 
         outer_step = self.current
+        # A branch's exception may be recorded without having been handled, so a branch never counts as diverged.
         caught = self._caught.recorded(name, outer_step=outer_step, in_branch=self.is_in_branch)
         if caught is not None:
             self._used_names.remove(name)  # A loop may try it again.
@@ -294,6 +305,8 @@ class Steps:
         inner_step = self._caught.diverged_step
         if inner_step is not None:
             raise _exception_changed(inner_step, error) from error
+        # This releases the exceptions of the steps inside this one, whose outer step is `name`. `step_ended` then files
+        # this step's own exception under the step around it.
         yield from self._caught.release(error, outer_step=name)
 
         if retry is not None and self.open_step_error is None:  # While a once step is open, nothing is retried.
@@ -315,7 +328,7 @@ class Steps:
         """Count the step as running during the block, or hand the task back if a drain asks for that."""
         with self._lock:
             if self._hand_back is None and self._should_hand_back() and self._can_hand_back():
-                # This wait is already over, so Orbit queues the task again at once.
+                # `woken_at` is when this attempt became due, so the wait is over and Orbit queues the task at once.
                 self._hand_back = self._waits.suspended(until=self._waits.woken_at)
                 if self._handler_task is not None and self.is_in_branch():
                     # With `asyncio.gather(…, return_exceptions=True)`, the handler would go on if only this branch
@@ -352,7 +365,7 @@ class Steps:
         return threading.get_ident() != self._handler_thread
 
     def raise_if_handed_back(self) -> None:
-        """Raise again if a hand-back, a backoff or a step's snooze has begun.
+        """Raise again if the attempt is ending: not only for a hand-back, but also for a step's backoff or snooze.
 
         Otherwise a `finally` block or another branch could record a cleanup step although the task has only paused. A
         backoff or a snooze does not interrupt a once step, because that would make the task UNKNOWN.
@@ -367,6 +380,7 @@ class Steps:
             raise snooze
 
     def _call(self, name: str, call: _StepCall) -> Work:
+        # The function may undo work after a cancel if its step may, and its children are numbered in the step's scope.
         with _current_step.set((self, name)), call.check.inherited(), workflow_calls.in_step(name):
             return (yield call.function)
 
@@ -395,16 +409,17 @@ class Steps:
     ) -> Work:
         """Report a once step as BEGUN, call its function, and record the result.
 
-        After an error the step stays open, unless the error is in `refused` or is the step's own snooze.
+        After an error the step stays open, unless the error shows that it has had no effect: one of the classes in
+        `refused`, or the step's own snooze.
         """
         try:
             yield self._report(name, "BEGUN", reconcile)
         except asyncio.CancelledError:
             yield self._report(name, "UNDONE", None)  # asked to stop before the work began
             raise
-        if call.check.refuses:  # The answer to the report has told of a cancel.
+        if call.check.refuses:  # The answer to the report has told of a cancel, which forbids this step.
             yield self._report(name, "UNDONE", None)
-            self.admit(call.check)
+            self.admit(call.check)  # This raises Cancelled.
         try:
             with _inside_once.set(self):
                 result = yield from self._call(name, call)
@@ -453,6 +468,7 @@ class Steps:
         The name is chosen before the work runs, so that gathers are numbered in the order of their calls. With
         `strict`, the children must be equal to those that an earlier attempt has recorded under that name.
         """
+        # Undoing has a scope of its own, so that a replay does not mistake its children for the regular ones.
         scope, in_branch = check.scope(self.current), self.is_in_branch()
         is_named_after_children = given is None and in_branch
         if is_named_after_children and not strict:

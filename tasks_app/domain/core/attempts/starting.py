@@ -2,6 +2,10 @@
 
 Limits and credentials may have changed since the claim, so a start checks them again. The caller runs
 `lock_and_authorize`, `start_all` and `flush_and_spend`, in that order.
+
+The server tests a lease by the stored `lease_until`. The worker is told `granted_until`, which goes into
+`Result.lease_until`. They differ only for a RUNNING task that `keeps_place`: its worker must stop it at its time limit,
+but the stored lease continues, so that no task with its key or sequence starts while its code still runs.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -53,8 +57,8 @@ def lock_and_authorize(
 ) -> StartBatch:
     """Locks the tasks, and reads limits and credentials in the same round trip.
 
-    Without `wait`, tasks that another transaction has locked are skipped. A claim in this transaction passes
-    `claim_queries`. The first of those reads its limits, and the others read the claim index, for `claim_rows`.
+    Without `wait`, tasks that another transaction has locked are skipped. If a claim follows in this transaction, its
+    `claim_queries` share the round trip: the first reads its limits, and the others its candidates, for `claim_rows`.
     """
     if not items:
         return _lock_without_starts(tx, also_lock, claim_queries, wait=wait)
@@ -63,7 +67,7 @@ def lock_and_authorize(
     queries = [queue_limits.of_tasks_query(tx, task_ids)]
     queries += [principal_query(tx, credential_id) for credential_id in credential_ids]
     claim_index_reads = claim_queries[1:]  # Limits are read for the starts anyway.
-    # The query for the limits also reads the clock, and `by_queue` sets the transaction's time from it.
+    # `with_clock` replaces the query for the time. The query for the limits reads it, and `by_queue` sets it in `tx`.
     tasks = LockedTasks(tx, {*task_ids, *also_lock}, wait=wait, with_clock=[*queries, *claim_index_reads])
     limit_rows, *principal_rows = tasks.also_read[: len(queries)]
     limits = queue_limits.by_queue(tx, limit_rows)
@@ -94,10 +98,7 @@ def authorized_consumer(tx: Tx, rows: Sequence[tuple[Any, ...]]) -> Principal | 
 
 
 def start_all(ledger: Ledger, batch: StartBatch, items: Sequence[StartItem]) -> list[Result]:
-    """Starts the tasks that may start, and returns a result for each item.
-
-    A session's results travel in one frame, so a task whose recorded steps do not fit is answered LIMITED.
-    """
+    """A session's results travel in one frame, so a task whose recorded steps do not fit is answered LIMITED."""
     steps = StartingSteps(ledger.tx, batch.tasks, items)
     results = [_start_one(ledger, batch, item, steps_fit=item.ref.task_id not in steps.too_large) for item in items]
     return steps.add_to(results)
@@ -130,14 +131,15 @@ def _start_one(ledger: Ledger, batch: StartBatch, item: StartItem, *, steps_fit:
         # The token matches but the reservation is gone: it ended before the task started.
         ended = {TaskState.CANCELED: Answer.CANCELED, TaskState.EXPIRED: Answer.EXPIRED}
         return Result(ref.attempt_id, ended.get(row.state, Answer.LEASE_LOST))
-    if row.state is TaskState.RUNNING:  # a repeated start
+    if row.state is TaskState.RUNNING:  # A repeated start changes nothing, whatever its answer.
         if not steps_fit:
             return Result(ref.attempt_id, Answer.LIMITED)
         answer = Answer.STARTED if row.granted_until > ledger.tx.now_us else Answer.LEASE_LOST
         return Result(ref.attempt_id, answer, lease_until=row.granted_until)
     answer = _admit(ledger, batch, row, item.starter, steps_fit=steps_fit)
     if answer is Answer.STARTED:
-        # The task may have run before a restore, and its reconcile function must check that first.
+        # The task may have run before a restore, and its reconcile function must check that first. That ends
+        # the reservation, so the worker is told that its lease is lost. The start still counts against the budgets.
         if inquiry_rows.is_needed_before_start(row, item.starter):
             restored.make_unknown(ledger, row)
             return Result(ref.attempt_id, Answer.LEASE_LOST)
@@ -169,14 +171,12 @@ def _admit(ledger: Ledger, batch: StartBatch, row: TaskRow, starter: Starter, *,
         return Answer.LIMITED
     if queue.held_until or ledger.holds.covers(row.queue_id, row.fairness_key):
         return Answer.LIMITED
+    # Even a refused task goes through `admit`: if a limit is exceeded, giving up its reservation reduces the excess.
     return Answer.STARTED if batch.limits.admit(row, is_refused=not steps_fit) else Answer.LIMITED
 
 
 def move_to_running(ledger: Ledger, row: TaskRow, starter: Starter, changes: Mapping[str, Any] | None = None) -> int:
-    """Begins the attempt, and returns when the worker must stop unless it renews the lease.
-
-    That time, `granted_until`, can precede the stored `lease_until` (see `TaskRow.keeps_place`).
-    """
+    """Begins the attempt, and returns when the worker must stop unless it renews the lease."""
     now_us, number = ledger.tx.now_us, row.attempts + 1
     row.started_at = now_us  # the attempt timeout counts from here, and bounds the lease
     lease_until = lease_end(row, now_us)

@@ -1,6 +1,9 @@
 """Locks the tasks that a claim has chosen, checks what the index cannot show, and assigns them to the session.
 
 If the request has a `starter`, the claim also starts the tasks where it can, which saves the worker a round trip.
+If the offer is then lost, a task that is safe to repeat is retried, but any other becomes UNKNOWN without having run.
+An unsafe start takes that risk to keep slots busy in a backlog of short tasks, so `request.unsafe_starts` limits their
+number (docs/internals/decisions/dispatch.md).
 """
 
 from collections.abc import Sequence
@@ -100,13 +103,13 @@ def assign_tasks(
             ledger.move(task, TaskState.EXPIRED, event=EventType.EXPIRED)
             continue
         if task.task_id in too_early:
-            isolation.postpone(task)
+            isolation.postpone(task)  # It need not be a suspect, but gets the same random delay.
             continue
         # A slow key's task must wait for a free slot, and no later task may overtake it.
         if capacity.fairness.lacks_free_slot(task):
             capacity.fairness.needs_free_slot = True
             break
-        if not capacity.is_open(task.queue_id):
+        if not capacity.is_open(task.queue_id):  # The queue's limits allow no more.
             continue
         if not isolation.admit(task):
             continue
@@ -114,7 +117,7 @@ def assign_tasks(
             continue
         may_start = _may_start(task, request, locked.consumer, capacity)
         if may_start and task.retry_mode != RetryMode.SAFE:
-            # The offer records this even if the limit on unsafe starts leaves the task only reserved.
+            # The connection counts such offers, even reserved ones, and shrinks its reserve if they are the majority.
             offer = replace(offer, suits_unsafe_start=True)
             may_start = request.unsafe_starts is not None and request.unsafe_starts.admit(task)
         _assign(ledger, task, request.claimant.session_id, request.starter if may_start else None)
@@ -137,14 +140,14 @@ def _may_start(task: TaskRow, request: ClaimRequest, consumer: Principal | None,
     if request.starter is None or consumer is None or not consumer.in_scope(task.queue_id):
         return False
     if request.starter.reconciles(task.handler_ref):
-        return False  # If the offer were lost, a task with a reconcile function would become UNKNOWN.
+        return False  # A lost offer would make it UNKNOWN even if it is SAFE, and unsafe starts exclude it too.
     if capacity.limits.has_start_rate or task.steps:
         return False  # Only a separate `start` counts against rate limits and sends recorded steps.
     if task.retry_mode != RetryMode.SAFE:
         is_allowed = request.unsafe_starts is not None and _suits_unsafe_start(task, request.starter)
         return is_allowed and _may_wait_as_running(task, capacity)
-    # The task may have to wait for a slot. If the worker is lost meanwhile, the attempt counts all the same.
     if request.starts_ahead:
+        # The task may wait for a slot in the worker's reserve. If the worker is lost meanwhile, the attempt counts.
         return can_survive_loss(task) and _may_wait_as_running(task, capacity)
     return True
 
@@ -158,8 +161,9 @@ def _may_wait_as_running(task: TaskRow, capacity: Capacity) -> bool:
 def _suits_unsafe_start(task: TaskRow, starter: Starter) -> bool:
     """Whether a crash before the task runs would only make it UNKNOWN.
 
-    An atomic task would fail instead, and a key or a sequence would make other tasks wait for an operator. A handler is
-    UNDECLARED if it is not atomic and has no reconcile function.
+    An atomic task is not SAFE unless it has `retry`. A crash would use up its only attempt, and so fail it. With a
+    sequence, or a resource, unique or debounce key, other tasks would wait for an operator. A handler is UNDECLARED if
+    it is not atomic and has no reconcile function.
     """
     return not task.excludes_others and starter.declarations.get(task.handler_ref, UNDECLARED) == UNDECLARED
 

@@ -94,9 +94,10 @@ class Ledger:
         self.sequences = sequences.Changes()
         self._hints: list[Hint] = []
         self._ended: list[Ended] = []  # for metrics and the log
-        self._failed: list[str] = []  # the IDs of the tasks whose end may cause an `on_failure` task
+        self._failed: list[str] = []  # the IDs of unsuccessful tasks, for the endings that `on_failure` reads
         self._no_longer_unknown: list[str] = []
-        # The events of ended and UNKNOWN tasks, each with its `handler_ref`. `watches` decides which become endings.
+        # The events of ended and UNKNOWN tasks, each with its `handler_ref`, for the other kinds of ending. The module
+        # `watches` records those that workers have asked for.
         self._endings: list[tuple[EventRow, int]] = []
         self._tag_rows: dict[str, dict[str, Any]] = {}  # the new columns for the tag index, by task
         self._counted: list[_CountedEvent] = []
@@ -262,7 +263,6 @@ class Ledger:
                 self.note(task, changes={"available_at": available_at})
 
     def _history_writes(self) -> list[Query]:
-        """Returns the statements that write attempts, events, endings and tags."""
         writes: list[Query] = []
         if self._begun:
             columns = (*ATTEMPT_COLUMNS, *Declaration._fields)
@@ -422,7 +422,6 @@ class Ledger:
             self._failed.append(task.task_id)
 
     def _erase_if_sensitive(self, task: TaskRow) -> None:
-        """Schedules the erasure of an ended task's payload."""
         if task.is_sensitive:
             self.also("UPDATE orbit_erasure SET due_at = %s WHERE task_id = %s", [self.tx.now_us, task.task_id])
 

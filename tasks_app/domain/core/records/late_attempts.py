@@ -1,10 +1,13 @@
-"""Tracks late attempts, so that their work never runs twice at once.
+"""Tracks late attempts, so that a retry or a replay can wait until their code has stopped.
 
-The worker keeps renewing a late attempt. Each renewal is refused, but the attempt is *reported* as running for another
-lease period. Meanwhile, claims postpone its retry or replay, and it keeps its place in its sequence
-(docs/internals/decisions/keys.md).
+The worker keeps renewing a late attempt. Each renewal is refused, but shows that the attempt still runs: it is
+*reported* for another lease period. That ends when the worker sends the outcome.
 
-Most late attempts must stop at once. A Celery task may continue if nothing would repeat or reconcile its work.
+Claims wait for late attempts in two cases:
+
+- The task has a sequence, or a resource, unique or debounce key, so its runs must not overlap.
+- It is a *plain* Celery task, one that is not safe to repeat. Unlike other late attempts, which must stop at once, it
+  may continue if nothing would repeat or reconcile its work.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -59,16 +62,16 @@ def _is_newest_attempt(ref: AttemptRef, task: TaskRow) -> bool:
 
 
 def _follows_late_attempts(task: TaskRow) -> bool:
-    """Whether the task's late attempts are tracked, because something may have to wait for them.
+    """Whether something may have to wait for the task's late attempts.
 
-    That is the case unless the task is safe to repeat. Even then, it may be UNKNOWN, or have to stay RUNNING while its
-    code runs (`keeps_place`).
+    `keeps_place` is true of a task with a key, a sequence or a near deadline. It stays RUNNING past its time limit, for
+    as long as its code runs.
     """
     return task.retry_mode != RetryMode.SAFE or task.state is TaskState.UNKNOWN or task.keeps_place
 
 
 def ended_statement(attempt_id: str) -> Query:
-    """Marks an attempt as ended without an outcome. A delayed renewal cannot undo that."""
+    """Records a worker's message that the code has stopped without an outcome. A delayed renewal cannot undo that."""
     return "UPDATE orbit_attempt SET has_ended = TRUE WHERE attempt_id = %s", [attempt_id]
 
 
@@ -78,12 +81,11 @@ def waiting_for_earlier_run(tx: Tx, tasks: Sequence[TaskRow]) -> set[str]:
     For a retry, that run is the task's own lost attempt. For a replay, it is the lost attempt of the original.
     """
     repeated = [task for task in tasks if task.losses or task.replayed_from]
-    exclusive = [task for task in repeated if task.excludes_others]  # those with an exclusive key or a sequence
+    exclusive = [task for task in repeated if task.excludes_others]
     return _with_unfinished_celery_run(tx, _plain_celery_tasks(repeated)) | with_reported_run(tx, exclusive)
 
 
 def with_reported_run(tx: Tx, tasks: Collection[TaskRow]) -> set[str]:
-    """Returns the IDs of the tasks whose earlier run is still reported."""
     by_last_run = _by_last_run([task for task in tasks if task.losses or task.replayed_from])
     reported = [attempt for attempt in _last_if_lost(by_last_run) if is_still_reported(attempt, tx.now_us)]
     return {by_last_run[attempt.task_id].task_id for attempt in reported}
@@ -101,7 +103,7 @@ def _by_last_run(tasks: Sequence[TaskRow]) -> dict[str, TaskRow]:
 
 
 def _with_unfinished_celery_run(tx: Tx, tasks: Sequence[TaskRow]) -> set[str]:
-    """Returns the tasks whose lost attempt may still run.
+    """Returns the tasks whose lost attempt may still run, as a plain Celery task's does even without a lease.
 
     After an outage, a task can be retried or replayed before its worker has reconnected. So without a renewal, the
     attempt is assumed to run for one more lease period.
@@ -131,7 +133,6 @@ def reporting_workers(task_ids: Collection[str]) -> dict[str, str]:
 
 
 def may_still_act(task_ids: Collection[str]) -> set[str]:
-    """Returns the tasks that have a reported attempt or an open inquiry."""
     if not task_ids:
         return set()
     inquiries = with_ids(Inquiry, task_ids).filter(due_at__isnull=False, task__state=TaskState.UNKNOWN)
@@ -153,7 +154,7 @@ def _last_in(task_ids: Collection[str], states: Sequence[AttemptState]) -> list[
 
 
 def _has_ended(attempt: Attempt) -> bool:
-    has_report = attempt.report_digest is not None or attempt.late_report_at is not None
+    has_report = attempt.report_digest is not None or attempt.late_report_at is not None  # a report of its outcome
     return has_report or bool(attempt.has_ended)
 
 
@@ -162,7 +163,7 @@ def _can_be_reconciled(attempt: Attempt) -> bool:
 
 
 def _plain_celery_tasks(tasks: Sequence[TaskRow]) -> list[TaskRow]:
-    """Returns the Celery tasks that are not declared safe to repeat. Orbit does not retry them after a lost lease."""
+    """After a lost lease, these tasks become UNKNOWN, and run again only if they are reconciled or replayed."""
     unsafe = [task for task in tasks if task.retry_mode != RetryMode.SAFE]
     if not unsafe:
         return []

@@ -1,6 +1,7 @@
 """Builds and inserts the rows of admitted tasks.
 
-The inserts share a round trip with the ledger's counter updates, unless a task must change its state on arrival.
+The inserts share a round trip with the ledger's counter updates, unless a task must change its state on arrival. A
+`Snapshot` is what the transaction has read to decide on its submissions.
 """
 
 import json

@@ -194,7 +194,7 @@ class Sweeper:
         if swept.more:
             return True
         self._rests_until = time.monotonic() + PAUSE_SECONDS_MIN
-        if swept.changed:  # A sweep reads only each application's first due time, so another must read the next.
+        if swept.changed:  # It has learned only each application's earliest due time. Another sweep finds the next.
             self.wakeup.set()
         return False
 

@@ -116,5 +116,5 @@ def takes_lock(work: Task | Signature | None) -> bool:
 
 
 def is_based_on(package: str, task: Task | None) -> bool:
-    bases = task.__class__.__mro__  # A shared task is a proxy, which `type()` would not see through.
+    bases = task.__class__.__mro__  # A `@shared_task` is a proxy, which `type()` would not see through.
     return any(base.__module__.startswith(f"{package}.") for base in bases)

@@ -89,6 +89,8 @@ class CeleryTasks:
                 reconcile=reconciler_for(task, options),
             )
             if lost_attempts.is_plain(task):
+                # Nothing repeats such a task, so stopping it at a lost lease would only destroy its work. If a time
+                # limit or `terminate` kills it later, `record_kill` stores that.
                 handlers.let_outlive_lease(name, VERSION, partial(lost_attempts.record_kill, task))
 
     def set_up_supervisor(self) -> None:

@@ -253,8 +253,8 @@ class _Service(orbit.Command):
         self._has_node_failed = True
 
     def _keeps_running(self, worker: ExtensibleWorker) -> bool:
-        """Return whether the worker still runs, and limit its drain if the server has failed."""
         # A warm shutdown has no time limit, so it would wait forever to report results to a server that has failed.
+        # `worker.running` is the number of tasks that still run.
         if self._has_node_failed and worker.is_draining and not worker.running:
             worker.drain_within(LAST_REPORTS_SECONDS)
         return worker.is_running

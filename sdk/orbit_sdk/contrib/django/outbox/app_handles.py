@@ -30,7 +30,7 @@ from orbit_sdk.tasks.reading import TaskReader
 
 
 class SupersededInOutbox(TaskSuperseded):
-    """A newer call replaced the task before it was sent. Orbit never had it, so there is no `task`."""
+    """A release before 2.0 replaced the unsent task with a newer call. Orbit never had it, so there is no `task`."""
 
     def __init__(self, reference: str, superseded_by: str) -> None:
         self.superseded_by = superseded_by

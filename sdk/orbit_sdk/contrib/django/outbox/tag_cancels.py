@@ -39,7 +39,8 @@ IDS_PER_QUERY = 900  # Old SQLite takes at most 999 parameters.
 
 # The `ranges` for `UnsentEntries`, which are parts of the index by state, destination and `fairness_hash`. CURRENT has
 # the unsent entries that were not superseded. Releases before 2.0 gave superseded entries the lowest hash,
-# BEFORE_ALL_KEYS, so it skips them without reading them.
+# BEFORE_ALL_KEYS, so it skips them without reading them. That hash of an entry's queue and fairness key is never lower,
+# so REFUSED_OR_SUPERSEDED has every REFUSED entry.
 CURRENT = (
     Q(state=OutboxState.PENDING, fairness_hash__gt=BEFORE_ALL_KEYS),
     Q(state=OutboxState.REFUSED, fairness_hash__gt=BEFORE_ALL_KEYS),

@@ -54,7 +54,10 @@ def uses_development_node(options: Mapping[str, Any]) -> bool:
 
 
 def has_development_entries(options: Mapping[str, Any]) -> bool:
-    """Whether new entries get a destination that only the development server takes (see `guards.py`)."""
+    """Whether new entries get a destination that only the development server takes.
+
+    That keeps a developer's tasks apart from those of a deployment in the same outbox (see `guards.py`).
+    """
     return settings.DEBUG and uses_development_node(options) and shared_outbox_marker().exists()
 
 

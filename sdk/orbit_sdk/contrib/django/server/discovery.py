@@ -175,7 +175,9 @@ class ProjectNodes:
             return [url]
         connection = connections[_addresses().db]
         has_pooled_connection = connection.connection is not None and getattr(connection, "pool", None)
-        if has_pooled_connection:  # Another thread would need a second connection, and the pool may have none left.
+        # Another thread normally reads, so that the caller keeps no connection. But if the caller has a pooled one
+        # already, the pool may have no second one left.
+        if has_pooled_connection:
             return _read_urls(self._node)
         return _read_in_thread(self._node)
 

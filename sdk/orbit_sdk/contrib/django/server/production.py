@@ -78,13 +78,13 @@ def production_node(
 
 
 def _setup(node: NodeOptions, guard: DatabaseGuard, site: str, *, is_burst: bool) -> dict[str, object]:
-    """Return the settings that the server receives from this process when it starts."""
     tenant = {"application": node.application, "namespace": node.namespace, "policy": node.policy}
     return {
         "tenant": {**tenant, "tokens": node.tokens},
         "login_keys": node_keys(node),
         "site_url": site,
         "old_keys": node.old_server_secret_keys,
+        # The server compares these two with its database, to find out whether that is restored or a copy.
         "last_sent": guard.last_sent(),
         "outbox": guard.outbox(),
         "burst": is_burst,

@@ -1,4 +1,4 @@
-"""Assembles what `manage.py orbit` runs: the worker, and the jobs that run once per command.
+"""Assembles what `manage.py orbit` runs: the worker, and one copy of each background job.
 
 After its queries, a thread calls `release_pooled_connections()`, so that it keeps no pooled connection while it waits.
 """
@@ -168,7 +168,7 @@ class ProjectService:
         self._tasks.register(worker.handlers)
         if not len(worker.handlers):
             self._warn("no `tasks` module of an installed app defines a task; waiting for enqueued tasks")
-            # A worker must announce at least one handler, and every worker has this one.
+            # A worker must announce at least one handler, so it gets the built-in one for flows.
             worker.handlers.add(run_flow, name=FLOW_HANDLER, version=FLOW_VERSION, steps=True)
         return worker
 

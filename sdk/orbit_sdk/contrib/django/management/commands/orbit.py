@@ -203,7 +203,6 @@ class Command(ServiceCommand):
 
     @contextmanager
     def _using_development_node(self, alias: str) -> Iterator[None]:
-        """Run a development server during the block, and make this process's clients use it."""
         with self._development_node(alias) as environ:
             previous = {name: os.environ[name] for name in environ if name in os.environ}
             os.environ.update(environ)
@@ -264,7 +263,7 @@ class Command(ServiceCommand):
             admit_worker(guard_for(service.client.credentials, options["backend"]))
             service.warn_if_policy_differs()
             worker = _create_worker(service, options)  # For a supervisor, this only checks the configuration.
-            wait_seconds = PATIENCE_SECONDS if options["burst"] else math.inf
+            wait_seconds = PATIENCE_SECONDS if options["burst"] else math.inf  # how long to wait for Orbit
             service.apply_queue_limits(wait_seconds=wait_seconds)
             service.watch_failures(wait_seconds=wait_seconds)
             if connection.is_development_node(service.client.credentials):

@@ -1,6 +1,7 @@
 """Refuses writes that would escape the transaction of an atomic task or step, because a retry would repeat them.
 
-A write escapes if it uses another connection: that of another thread, or of another database.
+A write escapes if it uses another connection: that of another thread, or of another database. The guard is kept in
+`attempt_scope`, which also applies to the work that the attempt hands to thread pools.
 """
 
 import inspect
@@ -72,7 +73,7 @@ class _Guard:
         self._ctx = ctx
         self._pid = os.getpid()  # A forked process cannot write to the attempt's log.
         self._own = connection
-        # A forked pool can outlive the work, so this flag is in shared memory.
+        # A process pool that the work forks can outlive it, so this flag is in shared memory.
         self._has_ended = mmap.mmap(-1, 1)
         self.refusal: str | None = None
 

@@ -26,16 +26,16 @@ from tasks_app.runtime.first_start import NOT_MIGRATED, first_start
 from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.periodic import Loop
 
-NODES, MAINTENANCE = "nodes", "maintenance"
+NODES, MAINTENANCE = "nodes", "maintenance"  # the roles of a server; NODES serves the storage nodes
 NOTIFY_SECONDS = 1.0
-COMMIT_SECONDS_MAX = 10.0  # A node is not ready once it has tried for this long to commit a heartbeat.
+COMMIT_SECONDS_MAX = 10.0  # A server is not ready once it has tried for this long to commit a heartbeat.
 
 _lock = threading.Lock()
 _owner: Owner | None = None
 
 
 def set_owner(owner: Owner) -> None:
-    """Sets the identity of this process. The caller is responsible for recording its heartbeats."""
+    """Sets the identity of this process. Orbit's server calls this, and records the heartbeats itself."""
     global _owner
     _owner = owner
 

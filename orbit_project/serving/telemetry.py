@@ -28,6 +28,7 @@ HTTP_SECONDS = Histogram(
     ["method", "status_class"],
     buckets=(0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30),
 )
+# In the texts about refusals and WebSockets, "application" means the handler of a request, and not a tenant.
 REFUSED = Counter(
     "orbit_http_refused_total", "Requests and handshakes rejected before they reached the application", ["code"]
 )

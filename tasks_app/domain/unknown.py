@@ -212,7 +212,8 @@ def _cause(row: Mapping[str, Any]) -> Cause:
 def _was_running_in_backup(row: Mapping[str, Any]) -> bool:
     if reported_loss(row["loss"]).get("code") != Cause.RESTORED or row["restored_at"] is None:
         return False
-    # An attempt that starts after the recovery ends with that code too, if it reaches a step that may have run.
+    # An attempt that began after the recovery also gets the code RESTORED, if it reaches a step that may have run
+    # between the backup and the restore.
     return bool(row["last__started_at"] < row["restored_at"])
 
 

@@ -2,8 +2,9 @@
 
 A *source* is a program that declares plans in its code, which its workers regularly send to the server in a *sync*.
 
-A plan that was set at run time follows the options in its task's current code, except for its `own_options`. Only a
-worker can compute the options in the code, so a sync asks one to *refresh* the plan.
+A plan that a program creates at run time has no `source`. When a deploy changes its task's options, the plan gets them
+too, except for its `own_options`. Only a worker can compute the options, so a sync asks one to *refresh* the plan.
+`refreshed_by` keeps that worker from being asked twice, and is cleared when the plan's definition changes.
 """
 
 from django.db import models
@@ -112,6 +113,9 @@ class PlanFiring(models.Model):
         ]
 
 
+# During a deploy, the workers of a source declare different sets. The newest that a running worker declares is in
+# effect, and `PlanSetWorker` says which those are. `tasks` lets plans move with a task function that was renamed, or
+# that has changed its queue.
 class PlanSet(models.Model):
     """A set of plans that a source has declared. A set with a higher id is newer."""
 

@@ -5,6 +5,9 @@ worker's attempts (`combined_claim`), or to one that accepts a task for an idle 
 claim's transaction runs in a thread.
 
 The dispatcher also turns hints into announcements, and tells the event tail which events it needs.
+
+`LastClaims` remembers why each queue's last claim got fewer tasks than it asked for. The dispatcher tells it when a
+slot or a permit is freed, or the workers' shares change. If that removes the reason, `LastClaims` announces work.
 """
 
 import asyncio
@@ -138,8 +141,9 @@ class Dispatcher:
         self._dispatch_soon()
 
     async def scan_unpolled_queues(self) -> None:
-        """Looks for work in the queues that paced workers could not poll. No hint announces tasks that became due or
-        were released on another server.
+        """Looks for work in the queues whose workers are paced, and so cannot claim speculatively.
+
+        If another server makes a task due or releases it, no hint reaches this one.
         """
         queue_ids = self._scheduler.unpolled_queues()
         if queue_ids:
@@ -147,7 +151,10 @@ class Dispatcher:
 
     @property
     def awaits_work(self) -> bool:
-        """Whether a worker has run out of tasks, and this server is not losing the races for new ones."""
+        """Whether a worker has run out of tasks, so that even a busy event tail should be read at each notification.
+
+        That would be wasted while other servers win the races for the new tasks.
+        """
         return self.races.is_winning and not self._last_claims.exhausted_queues.isdisjoint(
             self._scheduler.suspended_queues()
         )
@@ -164,6 +171,7 @@ class Dispatcher:
         application_ids = {claimant.application_id for claimant in waiting}
         return Interest(
             waiting_queues=queue_ids,
+            # A resource key that one queue frees can unblock a task in any queue of its namespace.
             waiting_namespaces={claimant.namespace_id for claimant in waiting if claimant.resource_keys},
             limited_queues=self._last_claims.limited_queues & queue_ids,
             limited_applications=self._last_claims.limited_applications & application_ids,
@@ -208,6 +216,7 @@ class Dispatcher:
         for connection_id in ended.keys() & self._registrations.keys():
             registration = self._registrations[connection_id]
             registration.spreading.attempts_ended(ended[connection_id], time.monotonic())
+            # The workers' shares change, so tasks that a claim has left to peers may now be taken.
             self._last_claims.shares_changed(registration.claimant)
         for connection_id, count in ended.items():
             turn = self._take_turn_of(connection_id, count)
@@ -260,7 +269,7 @@ class Dispatcher:
         return request
 
     def _allocation_for(self, claimant: Claimant) -> Allocate:
-        """Returns the function that chooses a claim's tasks. Under STRICT, queues share a tier by weight."""
+        """Under STRICT, the queues take turns by weight within a tier."""
         if claimant.policy is Policy.STRICT:
             return Allocation(self._credits, claimant.namespace_id)
         return in_order
@@ -318,7 +327,7 @@ class Dispatcher:
             turn,
             claimed,
             time.monotonic(),
-            exhausted=0 < claimed < turn.limit,
+            exhausted=0 < claimed < turn.limit,  # The scheduler recognizes an empty claim itself.
             needs_free_slot=outcome.needs_free_slot,
             left_to_others=outcome.left_to_others,
         )
@@ -343,7 +352,7 @@ class Dispatcher:
         telemetry.CLAIM_REQUESTS.labels(standing="running").set(occupancy.running)
         telemetry.CLAIM_REQUESTS.labels(standing="unqueued").set(occupancy.unqueued)
         telemetry.OCCUPANCY.set(occupancy.running / self._scheduler.limits.claims_at_once)
-        telemetry.EMPTY_ANSWERS.set(occupancy.empty_answers)
+        telemetry.EMPTY_ANSWERS.set(occupancy.empty_answers)  # the suspended waitlists
 
     def shut_down(self) -> None:
         self._scheduler.shut_down()

@@ -2,6 +2,9 @@
 
 A connection is a *member* of its waitlists while it is registered, and *joins* them while it has a request. A waitlist
 is *unpolled* if it may have work, but all its waiting connections are paced.
+
+The *round robin* gives turns to applications and their sets of queues. After a change to a waitlist, its `refresh`
+records which of them can claim.
 """
 
 from collections import OrderedDict

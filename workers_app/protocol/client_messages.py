@@ -150,7 +150,6 @@ def parse_client_message(text: str) -> ClientMessage:
 
 
 def _readable_seq(root: JsonNode) -> int | None:
-    """Returns the `seq` of a damaged message, or None if it is invalid too."""
     member = root.members().get("seq") if root.kind == "object" else None
     seq = int(member.raw) if member is not None and _POSITIVE_INTEGER.fullmatch(member.raw) else 0
     return seq if 1 <= seq <= frames.SEQ_MAX else None
@@ -218,7 +217,7 @@ def _ref(item: frames.HeldItem) -> AttemptRef:
 
 def _release_item(sent: frames.ReleaseItem) -> Item:
     ref = _ref(sent)
-    ref.unsent = sent.unstarted  # The claim started the attempt, but its code never ran.
+    ref.unsent = sent.unstarted  # Both names mean that the claim recorded a start, but the code never ran.
     return Item(ref)
 
 
@@ -268,7 +267,7 @@ def _add_wait(item: FinishItem, sent: frames.Waiting) -> None:
         item.snooze = Snooze(sent.snooze.after_ms, None if sent.snooze.hold is None else Hold(sent.snooze.hold))
     if sent.wait is not None:
         try:
-            # Any past time means now. One before the year 1 in UTC could not be written into the task's event.
+            # Any past time means now. A date before the year 1 (UTC) could not be written into the task's event.
             until = None if sent.wait.until is None else max(parse_rfc3339(sent.wait.until), 0)
         except ValueError as error:
             item.fault = InvalidArgument.field("wait.until", str(error))
@@ -343,7 +342,6 @@ def _has_tag_of(variant: type[Message], members: Mapping[str, JsonNode]) -> bool
 
 
 def _word(node: JsonNode | None) -> str:
-    """Returns the node's text, or an empty string if it is not a JSON string."""
     return node.text if node is not None and node.kind == "string" else ""
 
 

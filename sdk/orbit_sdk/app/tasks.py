@@ -111,7 +111,7 @@ class AppTask[**P, R](TaskFunction, Schedulable):
             builder = self._builder(priority=priority, delay=delay, run_after=run_after, queue=queue, **options)
             call = self._outgoing(builder, args, kwargs or {})
             # If the idempotency key was used before, the options may differ, because a deploy can change the task's
-            # defaults. Those that this call has set itself, `overridden`, must be the same.
+            # defaults. Those that this call has set or turned off, `overridden`, must be the same.
             chosen = {"priority": priority, "queue": queue, **options}
             overridden = [*(name for name, value in chosen.items() if value is not None), *cleared_by(options)]
             handle = send(self.app, call, Definition(self.options.aliases or (), overridden, _legacy_forms))
@@ -188,7 +188,6 @@ class AppTask[**P, R](TaskFunction, Schedulable):
         return replace(builder.template(args, kwargs), payload=payload)
 
     def _outgoing(self, builder: CallBuilder, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Outgoing:
-        """Like `_request`, but with an idempotency key."""
         payload = self.payload(args, kwargs)
         template = builder.template(args, kwargs)
         key, is_new = builder.key(args, kwargs, payload, for_outbox=self.app.config.outbox)
@@ -259,7 +258,7 @@ class Signature:
         part = {
             "handler": task.name,
             "handler_version": task.version,
-            # With the outbox, the flow's worker looks up the ID, because a lookup here could need a request to Orbit.
+            # With the outbox, the flow's worker looks up the queue's ID, which here could need a request to Orbit.
             "queue": task.queue if task.app.config.outbox else task.app.credentials.queue_id(task.queue),
             "args": marked([stored(value, "args") for value in self.args]),
             "kwargs": marked({name: stored(value, name) for name, value in self.kwargs.items()}),

@@ -1,4 +1,4 @@
-"""The async client, which runs the methods of the blocking one on an async transport (see `resources`).
+"""The async client, which runs the methods of the blocking one on an async transport.
 
 `_drive` runs a script, and `_items` follows the pages of a list. For the endless feed of events,
 `_items_through_outages` polls, `_pushed_items` reads a WebSocket, and `_from_now` starts at the time of the call.
@@ -128,6 +128,7 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
     def _from_now(
         self, items_after: Callable[[str], AsyncIterator[T]], *, with_operations: bool = False
     ) -> AsyncIterator[T]:
+        # `with_operations` only makes the blocking client start from a time, which this one always does.
         called_at = time.monotonic()
 
         async def items() -> AsyncIterator[T]:

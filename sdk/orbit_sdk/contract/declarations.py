@@ -1,6 +1,6 @@
 """The vocabulary of declarations, and the check of their values.
 
-A field has two kinds of requirement, which callers may answer differently:
+A field has two kinds of requirement, which are checked separately so that callers can refuse them in different ways:
 
 - *Structure*: the members, their JSON types, and the annotations `count` and `form`. Decoding checks it.
 - *Values*: the annotations that `rule` makes, and the method `conflicts`. `value_faults` checks them.
@@ -158,7 +158,6 @@ def child_path(path: str, key: str) -> str:
 
 
 def quote_key(key: str) -> str:
-    """Escape and shorten a key for an error message."""
     return json.dumps(key if len(key) <= _KEY_SHOWN_MAX else key[:_KEY_SHOWN_MAX] + "…")
 
 

@@ -105,7 +105,7 @@ def call_digest(submission: Mapping[str, object], payload: Mapping[str, str]) ->
     # `unique=True` *derives* a unique key from the arguments. Releases differ in how, so its value must not count.
     if is_derived(options["unique_key"]):
         options["unique_key"] = True
-    # A stored digest has no room for another hash, so this last, optional one includes `sequence_on_failure`.
+    # The form of stored digests cannot gain a hash, so this last, optional one includes `sequence_on_failure`.
     sequence_key = options.pop("sequence_key")
     if sequence_key is not None:
         options["sequence_key"] = [sequence_key, submission.get("sequence_on_failure") == "continue"]

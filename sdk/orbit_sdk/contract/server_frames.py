@@ -82,7 +82,7 @@ class Welcome(_Frame):
     log_bytes_max: Omittable[Annotated[_Positive, doc("Log bytes kept per attempt, if `hello` set `logs`.")]] = None
     # This and the following flags say which optional features the node supports.
     inquiries: bool = False
-    # With these, a worker keeps a reserve, starts its next task in a `finish`, and returns tasks that it has not run.
+    # `next` starts a task in a `finish`, `reserve` prefetches tasks, and `unstarted` returns a task that has not run.
     start_next: Annotated[bool, doc("The node supports `next`, `reserve` and `unstarted`.")] = False
     retry_requests: Annotated[bool, doc("The node supports `retry_requested` in `finish`.")] = False
     # A worker can then say that a wait is a retry after an error, or that the task did not ask for it.

@@ -122,6 +122,7 @@ class Hello(Frame, kw_only=True):
     ]
     handlers: Annotated[tuple[DeclaredHandler, ...], count(1, limits.HELLO_HANDLERS_MAX), published(uniqueItems=True)]
     resource_keys: Annotated[bool, doc("The worker also takes tasks that have a resource key.")] = False
+    # An offer with `started` needs no `start` request, because the server has already recorded the attempt.
     start_on_offer: Annotated[bool, doc("It runs each offered task at once, so offers can include `started`.")] = False
     start_unsafe: Annotated[
         bool, doc("While it has a reserve, offers of tasks that are not safe to repeat can include `started` too.")

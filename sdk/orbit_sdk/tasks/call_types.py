@@ -1,8 +1,8 @@
 """Stores a task's arguments and result as JSON, and restores them from its function's annotations.
 
-A value that had to be converted, such as a UUID, is *wrapped* in a marker, and is converted back. Tuples, and enum
-members that are strings or integers, are valid JSON and stay unwrapped. App tasks restore both, and Django tasks only
-the *choices*: members that print like their values.
+A value that had to be converted, such as a UUID, is *wrapped* in a marker, and is converted back. A payload
+lists its converted arguments in `typed` instead. Tuples, and enum members that are strings or integers, are valid JSON
+and stay unwrapped. App tasks restore both, and Django tasks only the *choices*: members that print like their values.
 
 `name` is a parameter's name or "return", and `place` is the value's path in errors.
 """

@@ -50,6 +50,8 @@ def attempt(
     task_error: BaseException | None = None
     has_returned = False
     try:
+        # What a workflow enqueues gets idempotency keys, so that a later attempt does not enqueue it again. The
+        # middleware is no part of the workflow, so what it enqueues gets none.
         with workflow_calls.unkeyed(), ExitStack() as entered:
             for factory in middleware:
                 entered.enter_context(_Unsuppressed(factory(task_context or ctx)))

@@ -96,7 +96,7 @@ class ScheduleChange(NamedTuple):
     deleted: list[str]  # the plans to delete: those under the task's former names, and `name` in a deletion
     times: dict[str, Any]  # an interval, or a cron expression and a time zone
     task: SubmitTask | None  # None for a deletion
-    own_options: list[str] | None = None  # the members of `task` that its call has chosen, which deploys do not change
+    own_options: list[str] | None = None  # the members of `task` that the caller chose; deploys update only the others
 
     def send(self, client: OrbitClient) -> None:
         if self.task is not None:

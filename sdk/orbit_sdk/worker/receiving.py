@@ -42,8 +42,6 @@ QUEUED_LOG_LINES_MAX = 100_000  # Bounds memory when handlers log faster than th
 
 
 class ActiveAttempts:
-    """Starts and cancels the handlers of attempts, and passes their outcomes to the protocol."""
-
     def __init__(
         self, protocol: WorkerProtocol, runners: Runners, inbox: Inbox, lingering: LingeringAttempts, pulse: Pulse
     ) -> None:
@@ -68,6 +66,7 @@ class ActiveAttempts:
     def start(self, attempt: Attempt, handler: Handler, context: Context) -> None:
         self._contexts[attempt.attempt_id] = context
         self._run_in[attempt.attempt_id] = handler.run_in
+        # The handler's flag only permits this. The attempt's own `outlives_lease` also depends on its task.
         attempt.is_awaited = handler.outlives_lease and not context.task.repeatable
         # An exclusive task has a resource, unique or debounce key. It cannot continue without its lease, because
         # another task with that key may start.
@@ -87,7 +86,6 @@ class ActiveAttempts:
                 self.stuck.watch(attempt)
 
     def report_ended(self) -> None:
-        """Report the attempts whose handlers and observers have ended."""
         for attempt, report in self._inbox.take_ended():
             run_in = self._run_in.pop(attempt.attempt_id, None)
             was_lingering = self.lingering.ended(attempt)

@@ -90,6 +90,7 @@ class BulkOperationAdmin(OrbitModelAdmin):
         return int(operation.progress.refused)
 
     def complete(self, rows: list[Any]) -> None:
+        """Adds `progress` to the listed operations. The parts of a large one have the same `form_key`."""
         for operation in rows:
             has_one_part = operation.selected < bulk.PART_MAX
             operation.progress = bulk.Progress([operation]) if has_one_part else bulk.progress_of(operation.form_key)

@@ -1,8 +1,15 @@
 """Defines the filters of the task list, and the links that filter it by a tag.
 
-A scan could need many pages to reach a few old matches. So a filter also tells the list where to look, if it can: in
-one part of an index (`_in_index`), at IDs that it names (`mark_indexed`), or in a range of IDs (`within_keys`). An
-index is not used if it has too many matches to sort by ID for each page.
+A scan could need many pages to reach a few old matches. So a filter may also tell the list where to look, by changing
+the request's `paging.Scan`:
+
+    mark_indexed   an index or a list of IDs answers the condition, so the table need not be scanned
+    _in_index      the same, and only this part of an index is scanned (`narrowed`)
+    within_keys    no match lies outside this range of IDs (`key_range`)
+
+Each of these must cover all of the filter's matches. The conditions of all filters apply in any case, so if one filter
+overwrites another's `narrowed`, only the speed changes. The filters for a state and a fairness key avoid their index if
+it has too many matches to sort by ID for each page.
 
 The filter for a tag reads the table of tags (`g` in SQL). If a tag has too many tasks to list, `TaggedTasks` supplies
 their IDs page by page, narrowed by the other filters.
@@ -112,7 +119,8 @@ def _retrying(request: HttpRequest) -> Q:
     # Otherwise PostgreSQL may choose `task_in_state`, in which it would also read every delayed task.
     in_order = tasks.order_by("queue_id", "handler_id", "tier", "dispatch_at").values_list("pk", flat=True)
     # The list is sorted by ID, so the database may walk the primary key and read every task. To prevent that, the
-    # condition names the IDs if there are few, and otherwise their range.
+    # condition names the IDs if there are few, and otherwise their range. If there are too many even to find the range,
+    # the list scans the table.
     task_ids = list(in_order[: search.INLINE_MAX + 1])
     if len(task_ids) <= search.INLINE_MAX:
         mark_indexed(request)
@@ -182,7 +190,6 @@ def _queue_ids(request: HttpRequest) -> list[str]:
 
 
 def _in_index(request: HttpRequest, index: str, scope: Q) -> Q:
-    """Tells the list that every match is in the part of `index` that `scope` selects."""
     mark_indexed(request)
     scan_of(request).narrowed = Scanned(Task.objects.all(), index, scope)
     return scope
@@ -229,7 +236,7 @@ class FairnessKeyFilter(NameFilter):
             return _in_index(request, _KEY_INDEX, of_key)
         # The key's tasks may all be old, so the scan is limited to their range of IDs.
         id_range = search.span_of(using_index(Task.objects.filter(of_key), _KEY_INDEX))
-        if id_range is None:
+        if id_range is None:  # There are too many tasks to find their range.
             return Q(fairness_key=name)
         return Q(fairness_key=name) & within_keys(request, Q(pk__range=id_range))
 
@@ -372,6 +379,7 @@ class TaggedTasks:
         is_unknown_handler = bool(handler) and not handler_refs
         if wanted_states and not is_unknown_handler:
             for namespace_id in namespaces_with_tag(self._request, self._tag):
+                # Each seek selects one range of the index of tags.
                 seeks = tags.seeks(namespace_id, self._tag, () if wants_every_state else wanted_states, handler_refs)
                 task_ids.update(tags.task_ids(seeks, id_range, direction, count))
         return sorted(task_ids, reverse=not ascending)[:count]
@@ -390,7 +398,6 @@ def namespaces_with_tag(request: HttpRequest, tag: str) -> list[str]:
 
 
 def _filtered_states(request: HttpRequest) -> set[TaskState]:
-    """Returns the states that a task can have if it matches the request's filters."""
     allowed = set(TaskState)
     for parameter, implied in _IMPLIED_STATES.items():
         if values := list(filter(None, request.GET.getlist(parameter))):
@@ -399,7 +406,6 @@ def _filtered_states(request: HttpRequest) -> set[TaskState]:
 
 
 def _comparisons(key_range: Q) -> list[Query]:
-    """Translates the time filters' ID bounds into SQL."""
     operators = {"pk__gte": ">=", "pk__lt": "<"}
     bounds = [child for child in key_range.children if isinstance(child, tuple) and child[0] in operators]
     return [(f"g.task_id {operators[lookup]} %s", [value]) for lookup, value in bounds]

@@ -1,4 +1,4 @@
-"""Searches tasks by ID, key, tag, handler, argument, payload or error.
+"""Searches tasks by ID, by one of their keys (such as a fairness key), or by tag, handler, argument, payload or error.
 
 A scan could need many pages to reach an old task, so a mode first looks in an index where it can. `few_values` returns
 None if there are too many matches to list, and such a key or tag is *large*.
@@ -79,7 +79,6 @@ def search_modes(request: HttpRequest) -> list[SearchMode]:
 
 
 def empty_search_notes(request: HttpRequest, listing: KeysetChangeList) -> list[str]:
-    """Returns the notes that explain a search without results."""
     scan, notes = listing.scan, []
     if listing.result_list or scan.errors or not (listing.query or request.GET.get(PayloadFilter.parameter_name)):
         return []

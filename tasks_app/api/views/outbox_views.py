@@ -129,6 +129,7 @@ class OutboxCancel(Endpoint):
         public=False,
         action=Action.TASKS_CANCEL,
         summary="Cancel tasks by ID, whatever their revisions",
+        # "Out of scope" refers to the credential's queues. The member `scope` says which descendants are canceled.
         description=(
             "Tasks that are missing or out of scope are left out, and so are flows without `scope`. "
             "You can safely repeat it."

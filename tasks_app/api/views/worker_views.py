@@ -254,7 +254,7 @@ class FailuresConfirm(Endpoint):
 
 class AlertClaim(Message):
     kind: Annotated[str, choice(channels.WORKER_KINDS)] = Kind.INCIDENTS.value
-    latest_at: Omittable[Timestamp] = None  # the time of the latest outbox refusal
+    latest_at: Omittable[Timestamp] = None  # for REFUSALS: when Orbit last refused an entry of the worker's outbox
 
 
 class AlertsClaim(Endpoint):

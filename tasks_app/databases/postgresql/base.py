@@ -86,7 +86,8 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
     session_attributes = ("_used_at", "_session_settings")  # These go to the pool with the connection.
     _session_settings: session.Settings | None = None  # what the session already has; None behind a pooler
     _lock_wait = ROW_LOCK_SECONDS
-    # The call with which the current transaction has taken an advisory lock. Repeating it waits for that to end.
+    # The SQL call that took the current transaction's advisory lock. Another connection can make the same call to wait
+    # for the transaction's end.
     _transaction_lock = ""
 
     @property

@@ -60,7 +60,6 @@ class Report:
         return failure is not None and (isinstance(failure, Unavailable) or is_database_unavailable(failure))
 
     def complete(self) -> Report:
-        """Raises the failure that ended the run, if there was one."""
         if self.failure is not None:
             raise self.failure
         return self
@@ -183,7 +182,8 @@ class Cancel(Verb):
 @dataclass(frozen=True, slots=True)
 class Replay(SelectiveVerb):
     STATES = REPLAYABLE
-    # Replaying an earlier call of a debounce group would overwrite the work of the latest one.
+    # Replaying an earlier call of a debounce group, such as one with `superseded_by`, would overwrite the work of the
+    # latest one. `WAS_UNDONE` matches a replay that was taken back, whose original can be replayed instead.
     ELIGIBLE = Q(replayed_as=None, dismissed_at=None, superseded_by=None) & ~(
         replays.WAS_UNDONE | _HAS_LATER_CALL | _REPLAYS_OUTDATED_CALL
     )

@@ -166,7 +166,8 @@ def advance_postponed(
 def _first_postponed(tx: Tx, queue_id: str, handler_ref: int, *, limit: int) -> list[_Postponed]:
     """Returns the handler's first postponed tasks in the queue.
 
-    Such a task is still SCHEDULED although `orbit_wait.until`, the time at which it was originally due, has passed.
+    A postponement moves `available_at`, and stores the original due time in `orbit_wait.until`. So such a task is
+    still SCHEDULED although its `until` has passed.
     """
     task_rows = tx.rows(
         f"SELECT t.available_at, t.task_id, t.attempts FROM orbit_task t{tx.dialect.force_index('task_to_claim')}"

@@ -148,7 +148,8 @@ def _statements_from(tx: Tx, changes: KeyChanges, results: Sequence[Sequence[Seq
 def _always_counted(changes: QueueChanges) -> list[str]:
     """Returns the keys whose slots are counted even without limits, which corrects a stale share.
 
-    Keys that only had tasks claimed or ended change too often for that.
+    They are those that gained a claimable task (`groups`), or that changed without a claim or a change of slots. Keys
+    that only had tasks claimed or ended change too often to be counted.
     """
     return [key for key, change in changes.keys.items() if change.groups or not (change.claimed or change.slots)]
 
@@ -206,7 +207,6 @@ def _rows_by_key(rows: Sequence[Sequence[Any]]) -> dict[str, list[_Row]]:
 
 
 def _statements_for_queue(tx: Tx, queue_id: str, changes: QueueChanges, snapshot: _Snapshot) -> list[Query]:
-    """Returns the statements that update one queue's backlog rows, budgets and round robin."""
     now_us = tx.now_us
     gates = {key: _admit(gate, changes.keys[key], now_us) for key, gate in snapshot.gates.items()}
     queue, positions = _advance_round_robin(changes, snapshot, now_us)

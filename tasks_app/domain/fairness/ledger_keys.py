@@ -21,12 +21,13 @@ from tasks_app.states import LEASED, Lane, TaskState
 
 @dataclass(slots=True)
 class LedgerKeys(KeyChanges):
-    # By queue, the change in the slots of tasks without a key that has not been written yet.
+    # A claim counts slots in the task rows, which lack this transaction's changes until the ledger writes them. So it
+    # adds this change, by queue, for tasks without a key, and `KeyChange.unwritten_slots` for the others.
     keyless_slots: defaultdict[str, int] = field(default_factory=partial(defaultdict, int))
 
     def note_added(self, task: TaskRow) -> None:
         if task.fairness_key is not None:
-            self.note_new_task(task.queue_id)
+            self.note_new_task(task.queue_id)  # This marks the queue as having fairness keys.
             if task.state is TaskState.READY:
                 self.note_ready(task)
 
@@ -50,11 +51,12 @@ class LedgerKeys(KeyChanges):
             self.note_claimable(task.queue_id, task.fairness_key, Group(task.lane, task.handler_ref, task.tier))
 
     def note_postponed(self, task: TaskRow) -> None:
+        """Notes that a READY task is hidden from claims for a while."""
         if task.fairness_key is not None:
             self.of(task.queue_id, task.fairness_key).may_be_empty = True
 
     def note_tasks_written(self) -> None:
-        """Notes that the task rows now show all changes of slots, so that a count of them needs no correction."""
+        """The ledger calls this after it has written the task rows, so that claims do not count the changes twice."""
         self.keyless_slots.clear()
         for queue in self.queues.values():
             for change in queue.keys.values():
@@ -63,7 +65,8 @@ class LedgerKeys(KeyChanges):
     def write(self, tx: Tx, task_writes: Sequence[Query], counters: CounterWrites) -> list[int]:
         """Writes the keys, tasks and counters. The row counts begin with the tasks', and end with the counters'."""
         writes = [*task_writes, *counters.statements]
-        # Changes that only reorder keys without limits are kept in memory.
+        # Changes that only reorder keys without limits can be *deferred*: they stay in memory until a job writes them.
+        # Only this server's count parts are locked then, and not the queues.
         if deferred.is_possible(tx, self, counters.parts):
             return deferred.apply(tx, self, after=writes)
         # The keys' rows may be changed only under their queue's lock. If the counter updates take that lock anyway, a
@@ -78,7 +81,8 @@ def _write_ended_attempts(tx: Tx, changes: KeyChanges, *, after: Sequence[Query]
     """Runs `after`, which must lock the queues, then updates the keys. Returns the row counts of `after`.
 
     Most keys have no settings, so one statement lowers their shares without reading them. Keys with a weight or limits
-    are read and recomputed, because they may open again.
+    are read and recomputed, because they may open again. A key whose limits come from its queue gets both, but its
+    slots are counted afresh, so nothing is subtracted twice.
     """
     queues = {queue_id: queue.keys for queue_id, queue in changes.queues.items()}
     share_updates = [_lower_plain_shares(tx, queue_id, keys) for queue_id, keys in queues.items()]
@@ -116,7 +120,6 @@ def _rows_with_settings_query(tx: Tx, queue_id: str, keys: Mapping[str, KeyChang
 
 
 def _recompute(tx: Tx, queue_id: str, keys: Mapping[str, KeyChange], rows: Sequence[Sequence[Any]]) -> None:
-    """Stores the new `share` and `opens_at` of the backlogs that `_rows_with_settings_query` has found."""
     idle, shares = {}, {}
     for key, _, share, _, max_running, starts, per_ms, *settings in rows:
         idle[key] = key_gates.idle_gate(Defaults(max_running, starts, per_ms), KeyRow._make(settings))

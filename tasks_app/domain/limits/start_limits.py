@@ -1,7 +1,7 @@
 """Checks the limits again when reserved tasks start, and spends the start budgets of queues and applications.
 
-Only a start takes a token from a budget. A claim therefore sets one aside for each reserved task, and reserves no more
-tasks than the rates will let start.
+Only a start takes a token from a budget. A claim therefore counts each RESERVED task as a spent token, and reserves no
+more tasks than the rates will let start.
 """
 
 from collections import defaultdict

@@ -4,10 +4,13 @@ A key applies within a queue and a handler. Only the keys' rows need a lock, bec
 unfinished again.
 
 A task that is UNKNOWN, is being canceled, or has passed its deadline unstarted, holds no key, because a call that
-joined it might not run. If it may still be running, it becomes the borrower, so that the next task waits for it.
+joined it might not run.
 
-A replay that resumes a halted sequence borrows the key from a holder that waits in a sequence. A refusal could leave
-both waiting forever.
+Claims never run a key's newest task and its borrower at once. There are two kinds of borrower:
+
+- An older task that may still be running when a new task takes its key. It does not hold the key.
+- The replay of a failed task that halts its sequence, if the key's holder waits in a sequence. The holder may be
+  waiting for this very replay, so a refusal could be a deadlock. Only in this case does a key have two holders.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -58,9 +61,8 @@ class UniqueKeys:
     """
 
     def __init__(self, newest: Mapping[str, str | None], tasks: Mapping[str, _Task]) -> None:
-        """`newest` maps the ID of each key or loan to the task that its row names."""
         self.joined: dict[str, tuple[Submission, Receipt]] = {}  # by idempotency key
-        self._newest = dict(newest)
+        self._newest = dict(newest)  # maps the ID of each key or loan to the task that its row names
         self._tasks = dict(tasks)
         self._taken: set[str] = set()  # the IDs of changed keys
         self._lent: set[str] = set()  # the IDs of changed loans
@@ -91,7 +93,10 @@ class UniqueKeys:
         return None
 
     def delayed_for_stopping_task(self, request: SubmitRequest, task: TaskView, now_us: int) -> TaskView:
-        """Returns the new task, made SCHEDULED if it must wait for a task with its key that is still stopping."""
+        """Returns the new task, made SCHEDULED if it must wait for a task with its key that is still stopping.
+
+        This keeps the task from becoming READY. The loan is checked only later, by a claim.
+        """
         if not any(earlier.delays_next for earlier in self._tasks_with_key(request)):
             return task
         available_at = max(task.available_at, overlaps.next_check_at(now_us, task.deadline_at))
@@ -110,8 +115,8 @@ class UniqueKeys:
             return
         previous = self._tasks.get(self._newest[key_id] or "")
         borrower = self._tasks.get(self._newest.get(loan_id(key_id)) or "")
-        # An interrupted task may still be running, so it becomes the borrower. But a key has only one loan. If the
-        # present borrower may still be running, `previous` has not run beside it, and does not need the loan.
+        # An interrupted task may still be running, so it becomes the borrower. But a key has only one loan, and a
+        # borrower that may still be running keeps it. Claims have then kept `previous` from running.
         if previous is not None and previous.is_interrupted and not (borrower and borrower.may_still_act):
             self._lend(key_id, previous.receipt.task_id)
         self._newest[key_id] = receipt.task_id

@@ -253,7 +253,6 @@ def _first_unnumbered_time(namespace_id: str, since: int, tx: Tx, start_us: int)
 
 
 def _newest_sql(tx: Tx, limit: int) -> str:
-    """Returns the query for the IDs of the newest unnumbered events."""
     index = tx.dialect.force_unique_index("event_position_unique")
     newest_first = tx.dialect.newest_nulls_first("position", "event_id")
     return f"SELECT event_id FROM orbit_event{index} WHERE namespace_id = %s AND {newest_first} LIMIT {limit}"
@@ -272,8 +271,8 @@ def _unnumbered(tx: Tx, namespace_id: str, limit: int, since: int = 0) -> set[_U
 
     That way, the order of one task's events does not depend on where the batch ends.
     """
-    # With `since` or a bookmark, which an old snapshot activates, the batch may not begin at the oldest unnumbered
-    # event. The search for its tasks' other events must then include earlier IDs.
+    # While a long transaction keeps an old snapshot of the database, reads begin at a bookmark. With that or `since`,
+    # the batch may miss the oldest unnumbered events, so the search for its tasks' other events includes earlier IDs.
     may_skip_events = since or bookmarks.has_old_snapshot
     event_ids = _unnumbered_ids(tx, namespace_id, limit, since)
     if not event_ids:

@@ -50,7 +50,7 @@ def dead_letters_days() -> int:
 
 def find_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Found:
     """Reads up to `size` tasks that come after the ID `after`, and returns those that can be deleted."""
-    # The time comes from `cutoff` instead of the clock, because a caller may ask about yesterday's cutoff.
+    # The time comes from `cutoff` instead of the clock, because `is_behind` asks what was overdue a day ago.
     now_us = assumed_now(cutoff, settings.ORBIT.retain_tasks_days)
     columns = "finished_at, attempts, attention, sequence_key, replayed_as"
     rows, continue_after = kind.oldest_rows(tx, "orbit_task", "task_id", columns, after, cutoff, size)
@@ -100,7 +100,6 @@ def _halting_a_sequence(tasks: Sequence[_OldTask]) -> set[str]:
 
 
 def _first_within_attempt_limit(tasks: Sequence[_OldTask]) -> list[str]:
-    """Returns the first tasks whose attempts one statement can delete."""
     task_ids: list[str] = []
     attempts = 0
     for task in tasks:
@@ -258,7 +257,6 @@ def detach(tx: Tx, tasks: Sequence[ExpiredTask]) -> list[ExpiredTask]:
 
 
 def _remaining_ancestors(nearest: Mapping[str, Ancestor], deleted_ids: Collection[str]) -> dict[str, Ancestor]:
-    """Maps each task to its nearest ancestor that is not being deleted with it."""
     remaining = {}
     for task_id in nearest:
         ancestor: Ancestor | None = nearest[task_id]
@@ -270,7 +268,6 @@ def _remaining_ancestors(nearest: Mapping[str, Ancestor], deleted_ids: Collectio
 
 
 def _link_descendants(tx: Tx, ancestors: Mapping[str, Ancestor]) -> None:
-    """Links the tasks directly below each deleted task to that task's remaining ancestor."""
     # A cancel needs no link to a succeeded task without descendants, because that task cannot be replayed.
     rows = tasks_below(tx, ancestors, "t.task_id", where=f"t.state <> 'SUCCEEDED' OR {_HAS_LINKS}")
     links = [
@@ -284,7 +281,6 @@ def _link_descendants(tx: Tx, ancestors: Mapping[str, Ancestor]) -> None:
 
 
 def _count_for_parents(tasks: Sequence[ExpiredTask], ancestors: Mapping[str, Ancestor]) -> None:
-    """Adds the outcomes of deleted children to their remaining parents' `PrunedChildren`."""
     states_by_parent: dict[str, Counter[str]] = defaultdict(Counter)
     for task in tasks:
         ancestor = ancestors.get(task.task_id)

@@ -262,7 +262,10 @@ def _records_visible_to(principal: Principal, keys: Sequence[str]) -> list[Idemp
 
 
 def _floor_of_early_deletions(succeeded_days: int) -> str:
-    """Returns the ID above which a missing task counts as deleted early. An older one may have failed."""
+    """Returns the ID above which a missing task counts as deleted early.
+
+    An older one may instead have failed, and been deleted after the usual period.
+    """
     tasks_days = settings.ORBIT.retain_tasks_days
     if succeeded_days >= tasks_days:
         return BEFORE_ALL_IDS

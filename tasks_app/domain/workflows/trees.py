@@ -1,8 +1,9 @@
 """Cancels tasks together with their descendants (docs/internals/decisions/workflows.md).
 
-A large cancel takes many transactions, and its two passes keep it from starting a task that it has yet to reach. A pass
-reads each generation of descendants only after it has handled the parents, so it misses no child. If time runs out,
-it stores the *remainder* of a generation for the next call (`tree_walk.py`).
+A large cancel takes many transactions, and workers run between them. Canceling a blocker early could start a task that
+the cancel has yet to reach, so blockers wait for the second pass. A pass reads each generation of descendants only
+after it has handled the parents, so it misses no child. If time runs out, it stores the *remainder* of a generation
+for a repeat of the cancel (`tree_walk.py`).
 
 A running task can still submit children after it was asked to stop. So the request to stop can carry a *tree mark*,
 which cancels such a child when it is submitted.
@@ -50,7 +51,7 @@ class Outcome(Enum):
     CANCELED = auto()
     REQUESTED = auto()  # Its worker was asked to stop, or its outcome is unknown.
     SKIPPED = auto()  # It is not in a state that can be canceled, the principal cannot see it, or it was spared.
-    DEFERRED = auto()  # Its tree has blockers. Repeat the cancel with `is_final`, after the first pass over all others.
+    DEFERRED = auto()  # It needs the second pass. Repeat the cancel with `is_final`, after the first pass over others.
     UNFINISHED = auto()  # The caller's time limit (`is_over`) was reached. Repeat the same cancel.
 
 
@@ -67,9 +68,9 @@ class Cancel:
     stops_running: bool = True  # False skips the task if it has started in the meantime.
     is_resumable: bool = False  # Cancel the task after its descendants, so that a filter still finds it after a crash.
     names_original: bool = False  # The caller named the task's original, whose `revision` has been checked.
-    spares_root: bool = False  # Only the descendants are canceled, whatever the task's state.
+    spares_root: bool = False  # Cancel only the descendants, whatever the task's state.
     requires_unfinished: bool = False  # The cancel is refused if the whole tree had ended without being canceled.
-    calls: Calls = field(default_factory=Calls)  # the calls to withdraw; the task stays if others want it
+    calls: Calls = field(default_factory=Calls)  # the submissions to withdraw; the task stays if others want it
 
     @property
     def covers_tree(self) -> bool:
@@ -85,7 +86,8 @@ class Cancellations:
     descendants: int = 0  # how many were canceled or asked to stop
     # by root: descendants in queues the principal may not use
     refused: dict[str, set[str]] = field(default_factory=dict)
-    spared: set[str] = field(default_factory=set)  # the roots that were left alone, together with their descendants
+    # The roots that `_spared_roots` has exempted. Unlike with `spares_root`, their descendants are left alone too.
+    spared: set[str] = field(default_factory=set)
     too_late: dict[str, OrbitError] = field(default_factory=dict)  # the roots that had ended without being canceled
     # The roots with a descendant that is unfinished or canceled. Their cancel is not refused for being `too_late`.
     reached: set[str] = field(default_factory=set)
@@ -122,7 +124,7 @@ def cancel_task(principal: Principal, task_id: str, cancel: Cancel) -> Cancellat
 def cancel_tasks(
     principal: Principal, cancels: Mapping[str, Cancel], *, is_over: Callable[[], bool] = lambda: False
 ) -> Cancellations:
-    """Applies each task's cancel. Once `is_over()`, it leaves the remaining descendants to a later call. Idempotent.
+    """Applies each task's cancel. Once `is_over()`, it leaves the remaining descendants to a repeat. Idempotent.
 
     The cancel of a replayed task applies to its latest replay, and to the descendants of the earlier ones if its scope
     includes any. The results are under the IDs that the caller named.
@@ -131,8 +133,8 @@ def cancel_tasks(
     roots = {task_id: cancel for task_id, cancel in cancels.items() if task_id not in replayed}
     for task_id, (*originals, latest) in replayed.items():
         cancel = replace(cancels[task_id], names_original=True)
-        # If several tasks of one chain are named, each keeps its cancel, and the latest gets the widest.
         if cancel.scope is not Scope.TASK:
+            # `roots` comes last, so that an original that already has a cancel keeps it.
             roots = dict.fromkeys(originals, replace(cancel, spares_root=True)) | roots
         roots[latest] = max(roots.get(latest, cancel), cancel, key=lambda candidate: candidate.scope.value)
     done = _cancel_trees(principal, roots, is_over)
@@ -197,8 +199,6 @@ def cancel_of_late_child(parent: TaskRow) -> StandingCancel | None:
 
 
 class _Pass:
-    """One of the two passes of a cancel: it cancels the roots, and then their descendants by generation."""
-
     def __init__(self, principal: Principal, cancels: Mapping[str, Cancel], *, is_first: bool) -> None:
         self._principal = principal
         self._cancels = cancels
@@ -214,8 +214,9 @@ class _Pass:
             for task_id, cancel in self._cancels.items()
             if cancel.scope is not Scope.TASK and task_id not in done.errors and task_id not in done.spared
         }
+        # A canceled root may be a debounced call whose work a newer task has taken over, which the walk must check.
         self._canceled_ids = set(done.task_ids(Outcome.CANCELED))
-        # A large tree whose remainder an earlier call has stored comes last, so that it does not hold up the others.
+        # A large tree whose remainder was stored earlier comes last, so that it does not hold up the others.
         resumed = with_remainders(roots) if self._is_first else {}
         others = {task_id: root for task_id, root in roots.items() if task_id not in resumed}
         is_complete = self._walk(others, done, is_over)
@@ -228,12 +229,11 @@ class _Pass:
         return done
 
     def _walk(self, roots: Mapping[str, Root], done: Cancellations, is_over: Callable[[], bool]) -> bool:
-        """Cancels the descendants of the roots. Returns False if the time ran out."""
+        """Returns False if the time ran out."""
         walk = TreeWalk(self._principal, roots)
         return self._cancel_generations(walk, walk.generations(self._canceled_ids & roots.keys()), done, is_over)
 
     def _continue_walk(self, root_id: str, root: Root, done: Cancellations, is_over: Callable[[], bool]) -> bool:
-        """Like `_walk`, but starts at the remainders that earlier calls have stored for this root."""
         walk = TreeWalk(self._principal, {root_id: root})
         while not (done.descendants and is_over()):
             task_ids = take_remainder(root_id, root)
@@ -249,7 +249,7 @@ class _Pass:
         for generation in generations:
             members = sorted(self._cancelable(generation, done))
             for start in range(0, len(members), BATCH_TASKS_MAX):
-                # A call stops only after it has canceled a descendant, so that each repeat makes progress.
+                # A pass stops only after it has canceled a descendant, so that each repeat makes progress.
                 if done.descendants and is_over():
                     walk.store_remainder(members[start:], BATCH_TASKS_MAX)
                     done.outcomes |= {member.root_id: Outcome.UNFINISHED for member in generation}
@@ -262,6 +262,7 @@ class _Pass:
         """Returns the members that may be canceled, and notes in `done` which roots are `reached` or `refused`."""
         cancelable = []
         for member in generation:
+            # With `superseded_by`, a task is CANCELED only because a later debounced call has replaced it.
             if member.state in CANCELABLE or (member.state == TaskState.CANCELED and member.superseded_by is None):
                 done.reached.add(member.root_id)
             if member.state not in CANCELABLE:
@@ -296,7 +297,7 @@ class _Pass:
             if not cancel.spares_root or row.cancel_requested_at is not None:
                 rows.append(row)
         done.spared = self._spared_roots(rows)
-        # A spared task gets its outcome in the second pass, in which the caller's filter selects it again.
+        # A bulk cancel selects its tasks again for the second pass, so a spared task gets its outcome only then.
         done.outcomes |= {task_id: Outcome.DEFERRED for task_id in done.spared if not self._cancels[task_id].is_final}
         rows = [row for row in rows if row.task_id not in done.spared]
         done.outcomes |= self._cancel_locked(ledger, rows, self._cancels)

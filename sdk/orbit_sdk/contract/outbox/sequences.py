@@ -1,7 +1,7 @@
 """Keeps the order in which Orbit must accept entries: within a sequence, and after an earlier cancel.
 
-A sequence is ordered by its entries' IDs. A batch has its oldest pending entries, without a gap. If Orbit refuses one
-of them temporarily, it also refuses the sequence's later entries in that batch. Batches can therefore be repeated,
+A sequence is ordered by its entries' IDs. A batch has the sequence's oldest pending entries, without a gap. If Orbit
+refuses one of them temporarily, it also refuses the later ones in that batch. Batches can therefore be repeated,
 overlap or arrive late without changing the order, and relays need no lock.
 
 If a call with a unique key or a debounce key overtook a cancel, Orbit could merge it with the task that is about to be
@@ -32,7 +32,7 @@ class _Place(NamedTuple):
     queue_hash: int
     next_attempt_at: Timestamp
     is_due: bool
-    # An atomic task runs an `on_commit` callback that only enqueues before its commit, so that a crash cannot lose the
+    # If an `on_commit` callback only enqueues, an atomic task runs it before the commit, so that no crash can lose the
     # entry. That entry must still wait for the callbacks before it. Until they have run, its `created_at` is in the
     # future.
     awaits_callback: bool

@@ -71,7 +71,7 @@ class OutboxRows:
         for row, literal in zip(document["rows"], literal_rows, strict=True):
             row |= {name: literal[name] for name in ("task", "payload") if name in literal}
             subject = row["task"].get("sequence_key") if row["kind"] == "CALL" else row.get("task_id")
-            if answers and answers[-1].status == Status.UNANSWERED:  # An unknown commit ends the request.
+            if answers and answers[-1].status == Status.UNANSWERED:  # A server stops at such a row too.
                 answer = Answer(Status.UNANSWERED, code="BATCH_STOPPED", message="not tried in this request")
             else:
                 answer = (

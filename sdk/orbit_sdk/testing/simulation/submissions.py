@@ -46,7 +46,7 @@ def invalid(field: str, reason: str) -> Refused:
 
 
 def read_submission(document: dict[str, Any], policy: Policy) -> dict[str, Any]:
-    """Return the submission for `document`, or raise Refused. Its numbers may be unparsed text (`Literal`)."""
+    """Raise Refused if `document` is invalid. Its numbers may be unparsed text (`Literal`)."""
     declared = {name: value for name, value in document.items() if name in TaskRequest.__struct_fields__}
     try:
         request = decode(encode(declared).decode(), TaskRequest)
@@ -56,8 +56,8 @@ def read_submission(document: dict[str, Any], policy: Policy) -> dict[str, Any]:
     for fault in faults:
         code = "PAYLOAD_TOO_LARGE" if fault.is_too_large else "INVALID_ARGUMENT"
         raise Refused(code, f"{fault.field}: {fault.reason}", **fault.detail())
-    # Under AGED, a missing priority equals 0 when a key is repeated. It stays None for a child, which inherits one, and
-    # under STRICT, whose default may change.
+    # Under AGED, a missing priority becomes 0, so that both forms get the same digest. It stays None for a child, which
+    # inherits its priority, and under STRICT, whose default may change.
     is_fixed = policy is Policy.AGED and request.parent_task_id is None
     retry = (request.retry or Retry("NEVER")).with_defaults()
     return {
@@ -84,15 +84,17 @@ def check_name(text: object, field: str) -> None:
 
 def digest_of(submission: dict[str, Any]) -> bytes:
     """Return what is compared to tell a repeat of an idempotency key from a conflict."""
+    # `unique=True` derives a unique key from the arguments. Releases differ in how, so its value is not compared.
     if is_derived(submission.get("unique_key")):
         submission = {**submission, "unique_key": True}
     available_at = str(submission["available_at"])
+    # The server allows a repeat to differ in these members.
     ignored = dict.fromkeys(("parent_fencing_token", "restore_token", "tags", "undo"))
     return canonical({**submission, "available_at": available_at, **ignored})
 
 
 def call_digest_of(submission: dict[str, Any]) -> str | None:
-    """Return a digest with a part for each option, so that a conflict can name those that differ.
+    """Return a digest with a part for each option. It serves only to name the differing options in a conflict's error.
 
     Only a call of a Django task or an App task has one, unless it is a child.
     """
@@ -128,7 +130,7 @@ def new_task(
     default_priority: int,
     now: datetime,
 ) -> TaskRow:
-    """Build the row. `replaced` is the debounce group's waiting task, and `in_outbox` the call's time in an outbox."""
+    """`replaced` is the debounce group's waiting task, and `in_outbox` the call's time in an outbox."""
     began_at = now - _time_waited(submission, in_outbox)  # when its delay or debounce began
     debounce_started_at = began_at if replaced is None else replaced.debounce_started_at
     # A task that replaces one that was already due keeps the group's place in the queue.
@@ -194,14 +196,13 @@ def _due_at(submission: dict[str, Any], began_at: datetime, debounce_started_at:
 
 
 def resubmission_of(source: TaskRow) -> dict[str, Any]:
-    """Return the document with which `source` is replayed."""
     left_out = {"available_at", "delay_ms", "debounce", "parent_task_id", "parent_fencing_token", "tags", "undo"}
     # The replay gets no deadline if an operator's RETRY has removed the original's.
     if source.deadline_at is None:
         left_out.add("expires_in_ms")
     document = {name: value for name, value in source.document.items() if name not in left_out}
     if source.retry["mode"] != "NEVER":
-        # The replay keeps the attempts that an operator's RETRY has added, but not those that waits have added.
+        # Each wait has raised `max_attempts` by one, which the replay undoes. It keeps what an operator's RETRY added.
         document["retry"] = {**source.retry, "max_attempts": min(source.max_attempts - source.waits, ATTEMPTS_MAX)}
     inherited = {"fairness_key": source.fairness_key, "sensitive": source.sensitive, "priority": source.priority}
     return {**document, **without_none(inherited), "replayed_from": source.task_id}

@@ -1,4 +1,7 @@
-"""Removes the useless sessions that a failover has left in Django's PostgreSQL pool."""
+"""Removes the useless sessions that a failover has left in Django's PostgreSQL pool.
+
+To *drain* a pool is to replace all its sessions.
+"""
 
 import math
 import time
@@ -22,6 +25,7 @@ def pool_of(connection: Any) -> Any:
 
 
 def connection_without_pool(alias: str, **default_options: object) -> Any:
+    """Return a connection for testing the database. A pool may just be busy, and hides why connecting fails."""
     connection = import_module("django.db").connections.create_connection(alias)
     options = {name: value for name, value in connection.settings_dict["OPTIONS"].items() if name != "pool"}
     connection.settings_dict = {**connection.settings_dict, "OPTIONS": default_options | options}
@@ -29,12 +33,15 @@ def connection_without_pool(alias: str, **default_options: object) -> Any:
 
 
 def note_user(connection: Any) -> None:
-    """Remember the connection's pool, for `is_in_use`."""
+    """Call this whenever the connection gets a session from its pool, for `is_in_use`."""
     _users[connection] = pool_of(connection)
 
 
 def is_in_use(pool: Any) -> bool:
-    """Whether any thread uses one of the pool's sessions. The pool's statistics would also count unopened ones."""
+    """Whether any thread uses one of the pool's sessions, so that a timeout may mean a busy pool and not an outage.
+
+    The pool's own statistics would count the sessions that it has yet to open as used.
+    """
     # `keyrefs` returns a list, so other threads can add connections during the loop.
     for reference in _users.keyrefs():
         user = reference()
@@ -44,18 +51,18 @@ def is_in_use(pool: Any) -> bool:
 
 
 def drain(pool: Any) -> None:
-    """Replace every session. Before psycopg-pool 3.3, each is replaced only when it is found to be useless."""
+    """Before psycopg-pool 3.3, this only notes the time, and a session is replaced when it proves useless."""
     _drained_at[pool] = time.monotonic()
     if hasattr(pool, "drain"):
         pool.drain()
 
 
 def seconds_since_drain(pool: Any) -> float:
+    """Callers use this to avoid replacing sessions that have just been replaced."""
     return time.monotonic() - _drained_at.get(pool, -math.inf)
 
 
 def limit_health_check(pool: Any, seconds_max: float) -> None:
-    """Give the pool's own health check a time limit."""
     # With CONN_HEALTH_CHECKS, the pool itself would wait for a silent session.
     check = health_check_of(pool)
     if check is not None and not isinstance(check, _LimitedCheck):
@@ -69,7 +76,7 @@ class _LimitedCheck:
     seconds_max: float
 
     def __call__(self, session: Any) -> None:
-        request = Request(descriptor_of(session), self.seconds_max)
+        request = Request(descriptor_of(session), self.seconds_max)  # The watchdog cuts the socket after this time.
         watchdog.watch(request)
         try:
             self.check(session)

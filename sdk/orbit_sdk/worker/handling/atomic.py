@@ -170,6 +170,7 @@ def _run_step(records: CompletionRecords, work: AtomicWork, function: Callable[[
 def postponed(ctx: Caller, reason: object) -> Suspended:
     """Return the exception that postpones the task. The pause grows by a second with each attempt."""
     until = format_instant(_postpone(ctx, reason))
+    # `is_postponed` makes the task count as still due, so that a worker that exits when idle (`--burst`) waits for it.
     counts_as_due = ctx.attempt <= DUE_ATTEMPTS_MAX
     return Suspended({"until": until}, is_postponed=counts_as_due)
 

@@ -39,7 +39,7 @@ class Reconciler:
 
     function: Callable[[Context, Any], object]
     after_ms: int  # the option `reconcile_after`
-    atomic: bool
+    atomic: bool  # An atomic task is reconciled by a function too, which looks for its completion record.
 
     @property
     def kind(self) -> str:
@@ -62,7 +62,7 @@ class Handler:
     middleware: EnterMiddleware | None = None  # wraps the reconcile functions of its steps
     # Its payloads are masked in logs and errors, even if a task was submitted without the option `sensitive`.
     sensitive: bool = False
-    # Set for Celery's handlers, whose attempts can be awaited.
+    # Set for Celery's handlers, whose next run may have to wait for an attempt that has lost its lease.
     outlives_lease: bool = False
     # Called after the worker has killed the handler's process, as for a Celery time limit.
     on_kill: Callable[[Context, Report], None] | None = None

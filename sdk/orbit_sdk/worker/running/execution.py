@@ -1,4 +1,8 @@
-"""Runs one handler, and turns its result or exception into a report."""
+"""Runs one handler, and turns its result or exception into a report.
+
+`execute` and `execute_coroutine` take the same steps. For a coroutine, `Context._await_handler` takes those that
+surround the handler's call.
+"""
 
 import asyncio
 import contextvars
@@ -24,7 +28,9 @@ from orbit_sdk.worker.running.thread_calls import awaiting_thread_calls
 
 # An outcome is announced as a function that builds its report, because the worker rarely needs the report that early.
 KnownOutcome = Callable[[], Report | None]
-OnOutcome = Callable[[KnownOutcome, bool], object]  # The flag says that a project's signal receivers run next.
+# The flag, `has_receivers`, says that a project's signal receivers run next. The worker then waits longer for the
+# observers before it reports the outcome.
+OnOutcome = Callable[[KnownOutcome, bool], object]
 
 
 def execute(
@@ -37,7 +43,8 @@ def execute(
 
 def _execute(handler: Handler, context: Context, finisher: _Finisher) -> Report:
     _begin(handler, context)
-    _finisher.set(finisher)
+    _finisher.set(finisher)  # for `will_return` and `will_raise`
+    # Steps and child keys both record where the handler runs, so that they can tell its other threads apart.
     if context._steps is not None:
         context._steps.enter_handler()
     with attempt_span(context) as span, context.task.masking():
@@ -45,6 +52,7 @@ def _execute(handler: Handler, context: Context, finisher: _Finisher) -> Report:
             payload = handler.checked_payload(context.task.payload)
             with context._child_keys.in_handler(), keyed_enqueues(context, when=handler.steps):
                 result = handler.function(context, payload)
+            # A wait ends the attempt by raising an exception. A handler that has caught it must not succeed.
             context.require_no_wait()
             report = finisher.conclude(outcomes.report_of_result(result))
         except BaseException as error:
@@ -75,7 +83,6 @@ async def execute_coroutine(
 
 
 def _begin(handler: Handler, context: Context) -> None:
-    """Set the attempt's context variables, and mark the task as sensitive if its handler is."""
     writer.set(context._write_log)
     attempt_scope.begin(context.fencing_token, context.task.origin)
     slot_waits.begin(context.task.handler, context.log.warning)
@@ -98,7 +105,7 @@ def will_raise(error: BaseException, *, has_receivers: bool) -> None:
 
 @dataclass
 class _Finisher:
-    """Announces an attempt's outcome, logs it, and only then frees the variables that logging may read."""
+    """Announces an attempt's outcome and logs it. It clears the tracebacks' variables last, as logs may show them."""
 
     context: Context
     with_traceback: bool
@@ -115,6 +122,7 @@ class _Finisher:
     def announce_error(self, error: BaseException, has_receivers: bool = False) -> Report:
         asked_to_stop = self.context.cancelled
         report = outcomes.report_of_exception(error, asked_to_stop=asked_to_stop, with_traceback=self.with_traceback)
+        # A task's `retry_on` forbids a retry for exceptions that it omits, and requests one for those that it lists.
         if not self.context._may_retry:
             report = replace(report, retryable=False)
         elif self.context._retry_requested and report.outcome == "FAILED":
@@ -137,6 +145,7 @@ class _Finisher:
         return report
 
     def conclude_error(self, raised: BaseException) -> Report:
+        # This records the failure of a step, and turns a conflict between children into the error STEP_CHANGED.
         error = self.context._failure_of(_exception_to_report(raised))
         report = self.announce_error(error)
         _log_error(error, self.context)

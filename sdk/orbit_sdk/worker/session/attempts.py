@@ -44,8 +44,8 @@ class Attempt:
     renew_at: float = 0.0
     lease_ends_at: float = math.inf
     lease_seconds: float = 0.0
-    hard_deadline: float = math.inf  # No renewal extends the lease beyond this.
-    expires_at: float = math.inf  # The deadline of its task.
+    hard_deadline: float = math.inf  # The attempt's timeout plus a grace period. No renewal goes beyond it.
+    expires_at: float = math.inf  # The task's deadline.
 
     progress: tuple[int, str | None] | None = None  # Not sent yet.
     had_progress: bool = False  # An attempt's first progress is sent at once, and later progress periodically.
@@ -60,16 +60,17 @@ class Attempt:
 
     pending_cancel_reason: str | None = None  # The reason in a `cancel` that overtook the reply to `start`.
     has_timed_out: bool = False
-    expired: bool = False
+    expired: bool = False  # This and `lost` describe the lease.
     lost: bool = False
 
-    # The next three are for awaited attempts, which would leave their work half done if they were stopped.
+    # The next three are for Celery tasks that would leave their work half done if they were stopped.
     outlives_lease: bool = False  # A lost lease neither kills the handler nor frees the slot.
-    is_awaited: bool = False
+    is_awaited: bool = False  # Even after a lost lease, the task's next run waits for the handler to end.
     must_stop: bool = False  # The server has refused a renewal, and has not allowed the handler to continue.
 
     open_step: str | None = None  # The latest step with `once=True` that has begun.
-    # A step has a reconcile function, which must not be called while the handler may still do the work.
+    # Whether one of its steps has a reconcile function. The worker then tells the server how long the handler runs
+    # after a lost lease, because that function must not be called while the handler may still do the work.
     has_reconciled_step: bool = False
 
     def __repr__(self) -> str:
@@ -77,10 +78,11 @@ class Attempt:
 
     @property
     def keeps_place(self) -> bool:
-        """Whether the server keeps the task RUNNING while its handler outlasts its time limit.
+        """Whether the server keeps the task RUNNING if its handler still runs after the deadline or the timeout.
 
-        Otherwise the task would expire although it may still succeed, or another with its key would start beside it.
-        The offer has `exclusive` if the task has a resource, unique or debounce key.
+        It does if the deadline comes first, because the task would become EXPIRED although it may still succeed. It
+        also does if another task could start beside it: one in its sequence, or one with the same resource, unique or
+        debounce key (`exclusive`).
         """
         ends_by_expiring = self.expires_at < self.hard_deadline
         return ends_by_expiring or "exclusive" in self.task or "sequence_key" in self.task
@@ -92,7 +94,6 @@ class Attempt:
 
     @property
     def task_ids(self) -> dict[str, Any]:
-        """The fields that identify the task in a log event."""
         return {"task_id": self.task.get("task_id"), **result_id_field(self.task.get("payload"))}
 
     def fail_pending_steps(self) -> None:
@@ -107,7 +108,8 @@ class StepReport:
     `event` is one of these:
 
     - BEGUN: a step with `once=True` is about to run. `text` is the JSON declaration of its reconcile function, if any.
-    - DONE: a step has returned. `text` is its result as JSON, and `wait` the kind of wait, if that is a deadline.
+    - DONE: a step has returned, and `text` is its result as JSON. The deadline of a sleep or of a wait for signals is
+      stored as a step's result too, and `wait` is then "SLEEP" or "SIGNAL".
     - UNDONE: a step that had begun has had no effect.
     """
 

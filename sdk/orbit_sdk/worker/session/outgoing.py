@@ -73,7 +73,10 @@ class Outgoing:
         return attempt.attempt_id not in self.logs
 
     def next_finishes(self) -> Iterator[Attempt]:
-        """Yield the attempts whose `finish` is sent at once, and so can start a successor without delaying it."""
+        """Yield the attempts whose `finish` is sent at once, and so can start a successor without delaying it.
+
+        `WINDOW_BYTES` limits the size of the requests that may be unanswered.
+        """
         if not self._requests.has_room_for("finish"):
             return
         bytes_ahead = 0
@@ -149,8 +152,6 @@ class LateWork:
 
 @dataclass(eq=False)
 class Renewals:
-    """Builds the `renew` frames, which extend leases and carry progress."""
-
     _slots: Slots
     _leases: LeaseClock
     _late: LateWork

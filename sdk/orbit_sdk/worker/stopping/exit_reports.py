@@ -6,6 +6,9 @@ alongside the handler.
 When a command exits, a container or a service manager kills its other processes, including the reporter. So the command
 uses `exec` to become the waiter instead. That ends every thread, but the process ID and the command's own server stay
 alive until the reports are sent.
+
+Commands also limit an exit that has nothing to report. `abandon_leftovers` sets a fixed time, and `limit_exit_time`
+counts from the moment at which the interpreter begins to exit.
 """
 
 import atexit

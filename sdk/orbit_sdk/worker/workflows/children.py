@@ -65,7 +65,7 @@ def build_child(parent: Parent, handler: str | TaskDefinition, payload: Any, opt
         publisher = parent._require_publisher()
         args = _arguments(getattr(handler, "name", "a child"), payload, options)
         child = submission_of_child(handler, args, options.get("kwargs") or {}, publisher)
-        publisher.expect(handler)
+        publisher.expect(handler)  # A publisher that runs the children itself needs their functions.
         version = options.get("version") or child.handler_version
         parent._result_readers[child.handler, version] = partial(result_of_child, handler)
     overrides = _overridden_fields(child, options)
@@ -179,7 +179,6 @@ class ChildKeys:
         return self._handler not in (None, _current_place())
 
     def of_caller(self, given: str) -> str:
-        """Return the idempotency key for a key that the caller of `ctx.publish` has chosen."""
         return f"{self._prefix}={given}"
 
     def next_numbered(self, scope: str | None) -> str:

@@ -72,12 +72,14 @@ def encode_signal_wait(signals: Sequence[str], until: datetime | None) -> dict[s
 
 
 def encode_timeout(scope: str | None) -> dict[str, str] | None:
-    """Return the value of the record which says that a wait for signals has timed out."""
+    """Return the value of the record which says that a wait for signals has timed out.
+
+    It names the enclosing step, `scope`, so that a wait for the same signal in another step does not time out too.
+    """
     return None if scope is None else {"timed_out_in": scope}
 
 
 def is_timeout_in_other_step(value: object, scope: str | None) -> bool:
-    """Whether the value records the timeout of a wait inside a step other than `scope`."""
     return _has_members(value, "timed_out_in") and value != encode_timeout(scope)
 
 
@@ -99,7 +101,6 @@ def decode_exception(value: Mapping[str, Any]) -> ExceptionRecord:
 
 
 def is_wait_record(value: object) -> bool:
-    """Whether the value is a deadline or a gather."""
     if _has_members(value, "until"):
         return _DEADLINE.fullmatch(str(value["until"])) is not None
     return is_gather(value)
@@ -170,7 +171,6 @@ def outcomes_name(gather: str) -> str:
 
 
 def branch_child_name(key: str) -> str:
-    """Name the record of a child that a branch has submitted with the idempotency key `key`."""
     # In a replay, the key differs before its last colon, so only the rest identifies the child.
     return f"child {digest([key.rpartition(':')[2]])} of a branch"
 

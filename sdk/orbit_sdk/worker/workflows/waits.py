@@ -42,7 +42,8 @@ class Waits:
     def sleep(self, name: str, seconds: float, pause: Callable[[float], object], admit: Admit) -> Work:
         # A short sleep needs no record, but a deadline from an earlier attempt still applies.
         if name not in self._journal.done and seconds < SHORT_SECONDS:
-            # Until a later attempt writes a record, it may only be repeating this sleep, which is then not a new wait.
+            # An attempt that has written no record yet might be repeating an earlier attempt's sleep, which is no new
+            # wait.
             if not self._journal.is_resuming:
                 admit()
             yield Call(pause, (max(0.0, seconds),))

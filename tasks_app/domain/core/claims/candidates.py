@@ -28,8 +28,8 @@ _CLAIMABLE_LANES = (Lane.OPEN, Lane.KEYED)
 class FirstRead(NamedTuple):
     """A claim's first query of the index. It needs no limits, so it shares the round trip that reads them.
 
-    With a few seeks, it selects their first tasks. With many, it selects the seeks that have tasks. `results` is None
-    until it is sent.
+    With a few seeks, it selects their first tasks. With many, it selects the seeks that have tasks, unless bookmarks
+    already show which those are. There is then no query. `results` is None until it is sent.
     """
 
     spares: int
@@ -111,7 +111,6 @@ def _candidates_from_rows(
 
 
 def read(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried: Collection[str]) -> list[Candidate]:
-    """Returns the next candidates of the seeks, in claim order, without the `tried` tasks."""
     tx = ledger.tx
     seeks = [seek for seek in seeks if capacity.is_open(seek.queue_id)]
     candidates = key_candidates.read(ledger, seeks, capacity, tried)

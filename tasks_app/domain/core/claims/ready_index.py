@@ -2,6 +2,12 @@
 
 The reads of several queues share their round trips. A `Read` is a generator that yields the queries of each round trip,
 receives their rows, and returns its result.
+
+A `handler_ref`, or `ref`, is the integer that identifies a handler's row, and is part of the index.
+
+While `index_bookmarks` are in use, each tier of a seek has a *bookmark*: the `dispatch_at` at which its READY tasks
+begin. Reading from there skips the index's dead rows. A task before the bookmark, or in a seek without one, stays
+unseen until a hint or a periodic scan has placed a bookmark for it.
 """
 
 from collections import defaultdict
@@ -15,13 +21,13 @@ from tasks_app.domain.core.claims import index_bookmarks
 from tasks_app.domain.core.claims.values import Candidate, ClaimRequest
 from tasks_app.states import Lane
 
-DIRECT_SEEKS_MAX = 4  # Up to this many seeks are read without first finding out which have tasks.
+DIRECT_SEEKS_MAX = 4  # More seeks than this are first tested for tasks, and their rows are merged in the database.
 _ORDER = "tier, dispatch_at, available_at, task_id"
 
 T = TypeVar("T")
 Read = Generator[Sequence[Query], list[list[tuple[Any, ...]]], T]
 
-_READS_PER_PACKET = 100  # keeps a packet within the database's size limit
+_READS_PER_PACKET = 100  # keeps the queries of one round trip within the database's size limit
 
 
 class Seek(NamedTuple):
@@ -36,8 +42,6 @@ def known_seeks(tx: Tx, request: ClaimRequest) -> list[Seek] | None:
     seeks = map(Seek._make, product(queue_ids, lanes, refs))
     bookmarks = index_bookmarks.current()
     if bookmarks is not None:
-        # This first moves the bookmarks back to cover the tasks that hints have announced. A seek without a bookmark
-        # has no tasks.
         bookmarks.place_announced(tx, queue_ids)
         return [seek for seek in seeks if bookmarks.of(*seek)]
     seek_count = len(queue_ids) * len(lanes) * len(refs)
@@ -71,7 +75,10 @@ def _seeks_by_jumping(tx: Tx, request: ClaimRequest) -> Query:
 
 
 def _seeks_by_probing(tx: Tx, request: ClaimRequest) -> Query:
-    """Tests each handler between the lowest and the highest with work. With old statistics, a GROUP BY would scan."""
+    """Finds the lowest and the highest `ref` with work, and tests each handler between them.
+
+    Grouping the tasks by handler would be simpler, but with old statistics it would scan them all.
+    """
     lowest, highest = min(request.claimant.handler_refs), max(request.claimant.handler_refs)
     ready = _ready_tasks_sql(tx)
     selects: list[str] = []
@@ -99,11 +106,12 @@ def rows_query(
     """Selects at least the first `wanted` rows of each queue, and `tried` extra rows for tried tasks and spares.
 
     `urgent_left` is how many urgent tasks the claim may still take. `keyless` selects only tasks without a fairness
-    key.
+    key, which compete with a queue's keys as one more key.
     """
     index = tx.dialect.force_index("task_of_fairness_key" if keyless else "task_to_claim")
-    key_order = tx.dialect.null_order("fairness_key") if keyless else ""
+    key_order = tx.dialect.null_order("fairness_key") if keyless else ""  # Without this, PostgreSQL would sort.
     key_condition = " AND fairness_key IS NULL" if keyless else ""
+    # The braces that remain in this text are placeholders for `for_each`.
     select = (
         f"SELECT {_ORDER}, queue_id, handler_ref FROM orbit_task{index}"
         f" WHERE state = 'READY'{key_condition}"
@@ -121,8 +129,8 @@ def rows_query(
     for of_queue, (urgency, limit) in product(starts_by_queue, urgency_limits(wanted, urgent_left)):
         first = f"{select}{urgency} ORDER BY {key_order}{_ORDER} LIMIT {{count}}"
         sql, values = tx.dialect.for_each(first, (*names, "count"), [(*start, limit + tried) for start in of_queue])
-        # With many seeks, the database merges their rows, which saves sending the extra rows of each. That is needless
-        # on SQLite, where claims never compete and so read no spares.
+        # If there are many seeks, and this queue has many of the reads, the database merges their rows. That saves
+        # sending the extra rows of each, but is needless on SQLite, where claims never compete and so read no spares.
         is_merged = min(len(seeks), len(of_queue)) > DIRECT_SEEKS_MAX and not tx.dialect.has_single_writer
         if is_merged:
             sql = f"SELECT * FROM ({sql}) merged ORDER BY {_ORDER} LIMIT {limit + tried}"
@@ -138,7 +146,7 @@ def rows_query(
 def _starts_by_queue(
     seeks: Sequence[Seek], bookmarks: index_bookmarks.IndexBookmarks | None
 ) -> list[list[tuple[Any, ...]]]:
-    """Returns where each read begins: a seek, plus any bookmark's tier and time."""
+    """Returns the places in the index where reads begin: a seek, plus any bookmark's tier and time."""
     starts: dict[str, list[tuple[Any, ...]]] = defaultdict(list)
     for seek in seeks:
         if bookmarks is None:

@@ -1,7 +1,10 @@
 """Locks tasks and reads their rows as plain values.
 
 A running task has three time limits. `lease_until` is when its lease expires unless the worker renews it. `stop_by` is
-when its deadline or timeout requires it to have ended. `granted_until` is how long the worker may go on.
+its deadline or timeout, whichever comes first, plus a grace period. `granted_until` is when the worker must stop it.
+
+Most leases end by `stop_by`, so that `granted_until` equals `lease_until`. Only the lease of a task that `keeps_place`
+is extended further. That keeps the task RUNNING until its code has stopped, but does not allow the worker more time.
 """
 
 from collections.abc import Collection, Sequence
@@ -70,7 +73,7 @@ class TaskRow:
     tags: str | None = None
     sequence_key: str | None = None
     sequence_continues: bool | None = None  # whether its sequence goes on if it fails
-    first_task_id: str | None = None  # for a replay that does not start over: the task that began its work
+    first_task_id: str | None = None  # for a replay that inherits steps and children: the task that began its work
     unique_key: str | None = None
     is_debounced: bool | None = None
     follows_id: str | None = None  # the started task with its debounce key that must end before it starts
@@ -93,8 +96,9 @@ class TaskRow:
     def keeps_place(self) -> bool:
         """Whether it stays RUNNING after `stop_by`, for as long as its worker reports that its code runs.
 
-        Otherwise another task would start beside it, or it would be EXPIRED while it may still succeed. Other tasks end
-        at their timeout, because programs rely on that to get past a function that hangs.
+        A task that excludes others does, so that none of them starts beside it. So does a task whose deadline has
+        passed by `stop_by`, which would otherwise be EXPIRED although it may still succeed. All other tasks end at
+        their timeout, because programs rely on that to get past a function that hangs.
         """
         return self.excludes_others or self.is_past_deadline(self.stop_by)
 
@@ -111,7 +115,6 @@ class TaskRow:
 
     @property
     def granted_until(self) -> int:
-        """The end of the lease, but at most `stop_by` for a task that `keeps_place`, whose lease can last longer."""
         lease_until = self.lease_until or 0
         lease_may_pass_limits = self.state is TaskState.RUNNING and self.keeps_place
         return min(lease_until, self.stop_by) if lease_may_pass_limits else lease_until
@@ -173,7 +176,7 @@ def _lock_query(tx: Tx, task_ids: Collection[str], skip_locked: bool) -> Query:
 class LockedTasks:
     """Locks the tasks that workers' messages name. The clock is read in the same round trip, after the locks.
 
-    A caller whose own queries read the clock passes them as `with_clock`. They replace the query for the clock, their
+    `with_clock` is a list of the caller's queries that read the clock too. They replace the query for the clock, their
     results are in `also_read`, and the caller must set the transaction's time from them.
     With `wait=False`, tasks that another transaction has locked are skipped and listed in `busy`.
     """
@@ -181,7 +184,7 @@ class LockedTasks:
     def __init__(self, tx: Tx, task_ids: Collection[str], *, wait: bool, with_clock: Sequence[Query] = ()) -> None:
         locked, *self.also_read = tx.queries(_lock_query(tx, task_ids, not wait), *(with_clock or [tx.now_query()]))
         if not with_clock:
-            (((now_us,),),) = self.also_read
+            (((now_us,),),) = self.also_read  # one query, with one row and one column
             tx.set_now(now_us)
         self._tx = tx
         self.rows: dict[str, TaskRow] = {values[0]: from_columns(values) for values in locked}
@@ -191,13 +194,11 @@ class LockedTasks:
             self.busy = _existing(tx, not_locked)
 
     def running(self, ref: AttemptRef) -> TaskRow | None:
-        """Returns the task if this attempt still runs it with a valid lease, and otherwise None."""
         row = self.rows.get(ref.task_id)
         is_running = row is not None and row.is_held_by(ref, TaskState.RUNNING) and row.has_lease(self._tx.now_us)
         return row if is_running else None
 
     def refusal(self, ref: AttemptRef) -> Result:
-        """Returns the answer for an attempt for which `running` has returned None."""
         return Result(ref.attempt_id, Answer.LOCKED if ref.task_id in self.busy else Answer.LOST)
 
 

@@ -4,7 +4,8 @@ Every task is created here, whether it comes from a submit, a batch, a replay or
 after the commit. Nothing is written for a refused submission. `Unavailable` means that the task may or may not exist,
 as when the connection was lost during the commit.
 
-A batch's items share transactions. If one fails, the remaining items are retried singly to find the cause.
+A batch's items share transactions. If a transaction fails, the remaining items are retried singly to find the cause.
+A caller can add its own work to each transaction with `BatchHooks`.
 """
 
 import time

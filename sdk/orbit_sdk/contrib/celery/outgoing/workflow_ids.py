@@ -66,7 +66,8 @@ def _with_repeatable_id(send_task: Callable[..., Any]) -> Callable[..., Any]:
 def _sending_repeatably(apply_async: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a canvas's `apply_async`, so that the canvas gets the same IDs in every attempt.
 
-    A chord's header keeps a random ID, because the result backend would reset or refuse a second counter for it.
+    The ID of a chord's header is left random. The result backend counts the header's finished tasks under that ID, and
+    would reset the count or raise an error if a later attempt used it again.
     """
 
     @wraps(apply_async)

@@ -36,8 +36,8 @@ _log = logging.getLogger("orbit_sdk.celery")
 # A revocation applies to a call that is sent up to this long after the revoke. For a step of a canvas, what counts is
 # when the canvas was sent (`Delivery.origin_at`).
 KEEP_SECONDS = 3 * 3600
-# From this many cancels on, the synchronizer reads their messages from the outbox instead of asking Orbit. That read
-# has no index, so for fewer cancels it is slower than asking.
+# This many cancels are a batch. Its unsent entries are left to the relay at first, and the synchronizer reads its
+# messages from the outbox instead of asking Orbit. That read has no index, so for fewer cancels it is slower.
 BATCH_MIN = 20
 RELAY_SECONDS = 60.0  # how long the synchronizer leaves a batch of unsent tasks to the relay
 
@@ -139,7 +139,6 @@ def _digests_of(stamps: Mapping[str, Any]) -> set[str]:
 
 
 def purge(queue: str) -> int:
-    """Cancel the queue's waiting tasks, and return their number."""
     # This is the order in which workers take them.
     waiting = tenants.visible(deliveries.waiting()).filter(queue=queue).order_by("starts_at")
     due_by = math.inf
@@ -175,7 +174,6 @@ def _joined_started_tasks(waiting: list[Delivery]) -> set[str]:
 
 
 def _cancel(unfinished: list[Delivery], reason: str) -> None:
-    """Write a cancel to the outbox for each delivery."""
     payload = tree_cancels.payload_of(reason, one_call=True, require_unfinished=True)
     for batch in batched(unfinished, CANCELS_MAX, strict=False):  # Any number of calls can share an ID.
         found = controls.find_entries([delivery.reference for delivery in batch])

@@ -53,7 +53,7 @@ class Commit:
         return True
 
     def call_errbacks(self) -> None:
-        """Call the errbacks that Celery would have called during `write`, inside its transaction."""
+        """Call the errbacks that Celery runs directly, which `write` has kept out of its transaction."""
         for errback in self._errbacks:
             call_hook(errback)
 
@@ -101,7 +101,7 @@ def protecting_transaction() -> Iterator[None]:
 
 
 def _send_errbacks(send: Callable[..., object], *args: object, **kwargs: object) -> None:
-    """Send errbacks in a savepoint, because an invalid one must not undo the outcome."""
+    """Send the errbacks that run as tasks. They get a savepoint, because an invalid one must not undo the outcome."""
     try:
         with transaction.atomic(using=entries.database()):
             send(*args, **kwargs)

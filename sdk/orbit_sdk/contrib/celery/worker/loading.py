@@ -2,7 +2,7 @@
 
 A forked child inherits the loaded project, and needs only `set_up`. A spawned child is a new program, and imports this
 module before Django is set up, so modules that need models are imported inside functions. For the same reason,
-every function that the pool sends to a child (in its `Routine`) must be defined here.
+every function of the pool's `Routine`, the pickled hooks that a child runs besides its jobs, must be defined here.
 """
 
 import logging

@@ -105,6 +105,7 @@ def fail(request: Request, delivery: Delivery, error: Exception) -> None:
     """
     commit = Commit(request, delivery, failure_of(error), lambda: store_failure(request, error))
     if commit.write():
+        # No time limit stops these hooks, so slow ones are shown in `inspect().active()`.
         with presence.watching_hooks(request, delivery.reference):
             commit.call_errbacks()
             announce_failure(request, error)

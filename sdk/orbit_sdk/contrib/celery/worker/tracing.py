@@ -163,13 +163,15 @@ class Trace(abc.ABC):
             apply_chord(*args, **kwargs)
 
     def _is_own(self, outgoing: Outgoing) -> bool:
-        """Whether the message is the task's retry or replacement, or comes from `chord_unlock`."""
+        """Whether the message is the task's retry or replacement, or comes from `chord_unlock`.
+
+        That task sends only its own retry, or what follows the chord.
+        """
         return outgoing.message.continues(self._request.request_dict) or self._request.type == CHORD_UNLOCK
 
     def _intercept_store(
         self, method: Callable[..., object], task_id: str, result: object, state: str, *args: Any, **kwargs: Any
     ) -> object:
-        """Intercept `store_result`, and pass the tracer's STARTED and RETRY to `_store_progress`."""
         store = partial(method, task_id, result, state, *args, **kwargs)
         if state not in (states.STARTED, states.RETRY) or self._phase is _Phase.FUNCTION:
             return store()

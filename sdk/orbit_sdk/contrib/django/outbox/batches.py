@@ -169,6 +169,7 @@ def _require_same_call(
     except outbox.OutboxConflict as conflict:
         if conflict.entry is None:  # Another destination has the key.
             raise
+        # The stored requests differ. It may still be the same call, in an older form or with other defaults.
         outbox.require_same_call(existing, [outbox.decode_request(entry.request), *other_forms(index)], definition)
 
 

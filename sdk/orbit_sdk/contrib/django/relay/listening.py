@@ -1,7 +1,7 @@
 """Decides when a relay's next round begins. `Announcements` receives news of entries, and `Pacer` chooses the pauses.
 
-After a notification, the notifying process, the *sender*, skips further ones for a short *silence*. So a round that
-begins during a silence is always followed by another.
+After a notification, the *sender*, a process that writes entries, skips further ones for a short *silence*. So a
+round that begins during a silence is always followed by another.
 
 While every entry is announced, the relay can poll less often. But a sender may not notify, for example if it dies after
 its commit. If a poll finds such a *missed* entry, the relay polls at the usual rate for DISTRUST_SECONDS.
@@ -34,19 +34,22 @@ OVERTAKEN_SECONDS = 0.05  # A poll can find an entry between its commit and its 
 # The longest pause while the worker has no free slot. It must be short, because it also delays urgent tasks, and tasks
 # for other workers.
 SATURATED_BATCHING_SECONDS = 0.2
-# The holder's shorter time between polls, which makes up for the polls that the standbys do not make.
+# The holder's time between polls once it has found unannounced work. It makes up for the standbys, which do not poll.
 SHARED_POLL_SECONDS = 0.05
 
 
 class Announcements(Listener):
-    """Adds notifications to the wake-ups of `Listener`. A time of minus infinity means never."""
+    """Adds notifications to the wake-ups of `Listener`. A time of minus infinity means never.
+
+    `listen` takes the machine's socket for wake-ups, and `subscribe` runs PostgreSQL's LISTEN.
+    """
 
     def __init__(self, using: str, destination: str) -> None:
         self._connection = connections[using]
         super().__init__(address_of(self._connection.settings_dict, destination))
         self.listen()
         self._channel = channel_of(destination)
-        # A pooled session cannot listen, because the relay returns it to the pool between two polls.
+        # A pooled session cannot subscribe, because the relay returns it to the pool between two polls.
         is_pooled = self._connection.settings_dict["OPTIONS"].get("pool")
         self._may_subscribe = uses_notifications(self._connection) and not is_pooled
         self._session: Any = None  # the driver's connection on which LISTEN was last tried
@@ -58,13 +61,12 @@ class Announcements(Listener):
         self._has_timed_out = False
         self._follows_silence = False  # whether a sender may have skipped a notification during the last wait
         self._has_found_work = False  # whether a round has found new work since the subscription began
-        # Whether the relay listens for notifications, but began this round only because a wait timed out. Such a round
-        # is probably empty.
+        # Whether the relay is subscribed, but began this round only because a wait timed out.
         self.is_poll = False
 
     def are_reliable(self) -> bool:
         """Whether every new entry can be expected to be announced."""
-        # Notifications are trusted only after one has arrived, and a round has found new work.
+        # The absence of misses proves nothing until there has been new work that could have been missed.
         has_heard = self._subscription is not None and self._subscription.received_at > -math.inf
         has_missed_recently = time.monotonic() < self._missed_at + DISTRUST_SECONDS
         return has_heard and self._has_found_work and not has_missed_recently
@@ -76,7 +78,7 @@ class Announcements(Listener):
         self._has_found_work = True
 
     def subscribe(self) -> None:
-        """Listen for notifications, trying once for each database session. Call it after a round."""
+        """Try once for each database session. Call it after a round."""
         session = self._connection.connection
         if not self._may_subscribe or session is self._session or not notifications.is_idle(session):
             return
@@ -111,11 +113,11 @@ class Announcements(Listener):
         """Wait up to `seconds`. Return whether an announcement arrived, or a sender's silence may have hidden one."""
         if self._stop_socket is None:
             return super().wait(seconds, stopping)
-        self.listen()
+        self.listen()  # Another relay on this machine may have given up the socket.
         self._has_timed_out = False
         ends_at = time.monotonic() + seconds
         self._follows_silence = self._round_began_at < self._silence_ends_at
-        if self._follows_silence:
+        if self._follows_silence:  # New entries are not announced, so look for them as often as batching allows.
             ends_at = min(ends_at, self._silence_ends_at, self._round_began_at + BATCHING_SECONDS)
         while not self._receive():
             remaining = ends_at - time.monotonic()
@@ -179,7 +181,7 @@ class Pacer:
 
     - `is_saturated`: this process's worker has no free slot, so that a task could not start at once anyway.
     - `is_shared`: other instances have relays too.
-    - `is_announced`: a wake-up can be expected for every entry.
+    - `is_announced`: a wake-up can be expected for every entry (`Announcements.are_reliable`).
     """
 
     def __init__(
@@ -201,7 +203,8 @@ class Pacer:
         self._follows_work = False  # whether the previous round sent something
         self._was_woken = True  # whether a wake-up has arrived for the current round
         self._was_idle = False  # whether the previous round achieved nothing
-        self._has_unannounced_work = False  # whether a poll has ever found work for which no wake-up came
+        # Whether a poll has ever found work. Unlike a miss in `Announcements`, this needs no subscription.
+        self._has_unannounced_work = False
 
     def begin_round(self) -> None:
         self._began_at = time.monotonic()
@@ -226,7 +229,7 @@ class Pacer:
         """Pause after a round that sent something, so that further entries are gathered into one batch.
 
         If a wake-up announced that round, the pause first waits for the next wake-up. If a poll found the work, its
-        writer's wake-ups do not reach this relay, so waiting for one would only delay the following entries.
+        sender's wake-ups do not reach this relay, so waiting for one would only delay the following entries.
 
         `may_have_more` means that more rows may be due already. The pause then lasts at most BATCHING_SECONDS.
         `was_single` means that the round saw only one entry. The next wake-up then skips the wait for a batch.

@@ -1,7 +1,10 @@
 """Runs the relay in a project's process: it repeats the rounds of `orbit_sdk.contract.outbox.relay`, with pauses.
 
 On PostgreSQL, a *bookmark* lets a round skip the dead rows that an old snapshot keeps. In a `RoundResult`, `seen`
-counts the rows that were tried, and `later` those that must be tried again.
+counts the rows that were tried, and `later` those that must be tried again. `is_retry` means that none was new.
+
+An *announcement* is a wake-up or a PostgreSQL notification, and `wake_ups` in `Relay` receives both. They are
+*reliable* while polls find no entry that they missed. The outbox is *quiet* if no stored row is about to become due.
 """
 
 import logging
@@ -39,7 +42,7 @@ from orbit_sdk.worker.internals.django import can_delete_in_sql
 
 _log = logging.getLogger("orbit_sdk.outbox")
 POLL_SECONDS = 0.2  # how often an empty outbox is polled
-QUIET_SECONDS = 1.0  # how often the holder of the lease polls instead, while notifications are reliable
+QUIET_SECONDS = 1.0  # how often the lease's holder polls a quiet outbox, while announcements are reliable
 FAILURE_SECONDS = 2.0  # the pause after a database error, or after Orbit rejected the relay's credential
 OUTAGE_SECONDS = 1.0  # the pause after a round in which Orbit could not be reached
 STANDBY_CHECK_SECONDS = 10.0  # how often a standby checks that it could take over
@@ -102,7 +105,7 @@ class Relay:
         self._rounds = Rounds(self._table, self._orbit, batch)
         self._pruner = Pruner(self._table, self._orbit.release)
         self._batch = batch
-        self._before_round = before_round
+        self._before_round = before_round  # Orbit's commands pass a check that the database is not a copy.
         self._look_ahead_at = 0.0  # Until then, `_is_quiet` assumes that there is work.
         self._standby_check_at = 0.0
 
@@ -128,7 +131,7 @@ class Relay:
         guard_connections()
         wake_ups = Announcements(self._entries.db, self._destination)
         with ExitStack() as cleanup, closing(Turns(_lease, wake_ups)) as turns:
-            cleanup.callback(wake_ups.finish)
+            cleanup.callback(wake_ups.finish)  # This ends the notifications, and `Turns` closes the wake-ups.
             if _lease is not None:
                 # Only a holder waits for notifications, and `stopping` must be able to interrupt that wait.
                 wake_ups.watch(stopping)
@@ -141,8 +144,7 @@ class Relay:
                             continue
                         pacer.begin_round()
                         self._table.refresh_bookmark()
-                        # `is_poll` means that the relay listens for notifications, and its wait ended without any
-                        # announcement.
+                        # `is_poll` is true only if the relay is subscribed to notifications, and its wait timed out.
                         is_quiet = wake_ups.is_poll and self._is_quiet()
                         result = self._skip_round() if is_quiet else self.run_once()
                         is_unreachable = self._orbit.is_unreachable and not result.sent
@@ -168,7 +170,6 @@ class Relay:
                     self._pause_after(result, pacer, turns, interval, is_quiet=is_quiet)
 
     def _pause_after(self, result: RoundResult, pacer: Pacer, turns: Turns, interval: float, *, is_quiet: bool) -> None:
-        """Wait for the next round, unless more work is due."""
         made_progress = result.seen > result.later
         is_backlog = made_progress and result.seen >= self._batch
         # An open cancel is one that Orbit has applied only in part.
@@ -177,7 +178,7 @@ class Relay:
         if made_progress:
             pacer.wait_after_work(may_have_more=result.may_have_more, was_single=result.seen == 1)
         else:
-            # A quiet relay can poll less often, but it must still wake up to renew its lease.
+            # A quiet outbox can be polled less often, but the relay must still wake up to renew its lease.
             quiet_seconds = min(QUIET_SECONDS, turns.seconds_until_renewal + interval) if is_quiet else 0.0
             pacer.wait_for_work(quiet_seconds)
 
@@ -194,22 +195,21 @@ class Relay:
         return not has_work
 
     def _skip_round(self) -> RoundResult:
-        """Do the checks that begin a round, without reading the outbox."""
+        """Check the database and forget the last round's errors, without reading the outbox."""
         self._before_round()
         self._orbit.begin_round()
         return RoundResult()
 
     def _update_listening(self, wake_ups: Announcements, turns: Turns, result: RoundResult) -> None:
-        """Record whether announcements have missed work, and listen for notifications only as the holder."""
         if result.seen and not result.is_retry:
-            wake_ups.record_new_work()
+            wake_ups.record_new_work()  # If nothing announced this work, announcements become unreliable.
         if turns.is_holder:
             wake_ups.subscribe()
         else:
             wake_ups.unsubscribe()
 
     def _stand_by(self, report: Callable[[RoundResult], None]) -> None:
-        """Show that a standby is healthy, and now and then check that it could take over."""
+        """Show that a standby is healthy, and now and then check that `before_round` would let it take over."""
         if time.monotonic() >= self._standby_check_at:
             self._before_round()
             self._standby_check_at = time.monotonic() + STANDBY_CHECK_SECONDS

@@ -183,8 +183,8 @@ def call_key(entry: OutboxEntry | None) -> CallKey | None:
         return None
     # A due time after `created_at` comes from a relay's retry, and says nothing about the order of the calls.
     due_at = min(entry.next_attempt_at, entry.created_at)
-    # `enqueue_many()` may reorder the inserts of entries whose keys the project chose. It then backdates their due
-    # times to keep the call order, and their IDs say nothing.
+    # If the project chose the keys, `enqueue_many()` may insert the entries in another order than that of the calls.
+    # Their IDs then say nothing, so it records the order in their due times, which it backdates.
     is_inserted_in_call_order = entry.key.startswith(GENERATED_KEY_PREFIX)
     entry_id = entry.pk if is_inserted_in_call_order else 0
     return CallKey(entry.created_at, due_at, entry_id)
@@ -193,7 +193,6 @@ def call_key(entry: OutboxEntry | None) -> CallKey | None:
 def _read_next_page(
     read_after: ReadAfter, last_shown_id: str, last_shown_key: CallKey | None, limit: int
 ) -> list[Listed]:
-    """Read the page that follows the one whose last shown result is `last_shown_id`."""
     page = read_after(last_shown_id, limit)
     # `page` can begin with up to `limit - 1` results that the previous page has shown. They were shown above its last
     # result, so their calls are later.

@@ -1,8 +1,9 @@
 """Keeps a copy of the project's database from sending the original's outbox, or using its Orbit servers.
 
 The database stores a *fingerprint* of where it has been used. A copy carries the original's, which does not match. Its
-`places` identify the database, `servers` the database servers, and `keys` the project's secret keys. A database is a
-copy if its place differs, or both its server and its key.
+`places` identify the database, for example by both its ID and its name, so that one of them can change. `servers`
+identify the database servers, and `keys` the project's secret keys. A database is a copy if no place matches, or if
+neither a server nor a key does.
 """
 
 import hashlib
@@ -49,8 +50,8 @@ class ProjectGuard:
     def outbox_fingerprint(self) -> str:
         """Return the fingerprint by which Orbit's server recognizes the outbox that belongs to a namespace.
 
-        It must still match after a failover, a change of the secret key, or a recreation of the tables. So it has no
-        servers, includes the earlier keys, and names the PostgreSQL schema.
+        It must still match after a failover, a change of the secret key, or a recreation of the tables. So it omits the
+        database servers, includes the earlier keys, and names the PostgreSQL schema.
         """
         current = self._current()
         row = self._rows().first()

@@ -155,8 +155,9 @@ class DevelopmentGuard(ProjectGuard):
     def _marks(self) -> list[QuerySet[Model]]:
         """Return the queries for the marks that make the outbox shared.
 
-        A backend whose OPTIONS name its own server has another destination, so its marks do not count. The fingerprint
-        does not say who stored it, so it counts only if there is no such backend.
+        A backend whose OPTIONS name its own server (`is_in_options`) has another destination, so the marks of its
+        namespace do not count. The fingerprint (`_rows`) does not say who stored it, so it counts only if there is no
+        such backend.
         """
         all_options = [backend.options for backend in orbit_backends().values()]
         other_backends_options = [options for options in all_options if is_in_options(options)]

@@ -20,8 +20,8 @@ lazy from orbit_sdk.client.blocking import OrbitClient
 lazy from orbit_sdk.tasks.reading import TaskReader
 
 MAIN = ""  # the destination of the main alias, of App tasks and of `outbox.submit`
-# If the development server shares an outbox with another server, neither may take the other's entries. The development
-# server's destinations then get this suffix (see `server/guards.py`).
+# If Orbit's development server shares an outbox with another Orbit server, neither may take the other's entries. The
+# development server's destinations then get this suffix (see `server/guards.py`).
 DEVELOPMENT = ":development"
 
 

@@ -164,7 +164,8 @@ def _enqueue(cause: Cause, task: DjangoTask, follow_up: OrbitTask) -> None:
     if call is None:
         _log.error("The %s task of task %s is skipped: its arguments are erased or invalid.", cause.option, cause.id)
         return
-    # The arguments are built in their stored form, and then converted to the follow-up task's annotated types.
+    # The follow-up task may annotate other types than the task did. So its arguments, including the result, are built
+    # in their stored form, and then converted to those types.
     args, kwargs = wrapped_arguments(call.args, call.kwargs, call.typed)
     result = cause.result
     # The result's Decimals become plain numbers, unless the annotation declares them.

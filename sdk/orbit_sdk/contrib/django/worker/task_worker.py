@@ -1,4 +1,7 @@
-"""Finds the tasks of a Django project, and turns them into handlers: those of `TASKS`, of an `App` and of libraries."""
+"""Finds the tasks of a Django project, and turns them into handlers: those of `TASKS`, of an `App` and of libraries.
+
+Django's `apps` are unrelated to Orbit's Apps. An *alias* is another name of a task, or a backend's key in `TASKS`.
+"""
 
 import logging
 import sys

@@ -10,6 +10,7 @@ from orbit_project.config.database_urls import DatabaseUrl, parse_database_url
 from tests.support import engine
 from tests.support.databases import connect
 from tests.support.postgres import find_programs
+from tests.support.project_environments import mysqldump_program
 
 
 def back_up(url: str, file: Path) -> None:
@@ -20,8 +21,18 @@ def back_up(url: str, file: Path) -> None:
     elif database.engine == engine.POSTGRESQL:
         subprocess.run([_postgres_program("pg_dump"), "--format=custom", f"--file={file}", url], check=True)
     else:
-        options = ["--single-transaction", "--quick", f"--result-file={file}"]
-        subprocess.run(["mariadb-dump", *_login(database), *options, database.name], check=True)
+        program, *own_options = _dump_command(url)
+        options = ["--single-transaction", "--quick", f"--result-file={file}", *own_options]
+        subprocess.run([program, *_login(database), *options, database.name], check=True)
+
+
+def _dump_command(url: str) -> list[str]:
+    """MariaDB's program writes the values of generated columns, which MySQL refuses to restore."""
+    with closing(connect(url)) as connection:
+        version = connection.get_server_info()
+    if "MariaDB" in version:
+        return ["mariadb-dump"]
+    return [str(mysqldump_program(version.partition("-")[0])), "--no-tablespaces", "--set-gtid-purged=OFF"]
 
 
 def restore(url: str, file: Path, *, schema: str | None = None) -> None:

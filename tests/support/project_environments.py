@@ -117,6 +117,15 @@ def mysql_program(version: str) -> Path:
     return program
 
 
+def mysqldump_program(version: str) -> Path:
+    prefix = FOLDER / f"mysql-client-{version}"
+    program = prefix / "bin" / "mysqldump"
+    with _locked(prefix):
+        if not program.exists():
+            _install_from_conda_forge(prefix, f"mysql-client={version}")
+    return program
+
+
 def _install_from_conda_forge(prefix: Path, package: str) -> None:
     if shutil.which("micromamba") is None:
         raise EnvironmentUnavailable(f"The tests need {package}, which they install with micromamba. Install that.")

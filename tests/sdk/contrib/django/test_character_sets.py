@@ -11,6 +11,7 @@ from tests.support.programs import program_source
 from tests.support.sdk.node_project import TASKS, create_orbit_database, execute, project_on
 
 pytestmark = [pytest.mark.database, pytest.mark.processes, pytest.mark.mariadb_only("only MySQL has utf8mb3")]
+NARROW = r"character set utf8(?:mb3)?\."  # MySQL before 8.0.30 calls it utf8.
 CHECK = ("check", "--database", "default")
 ENQUEUE = """
 from jobs.tasks import held
@@ -30,7 +31,7 @@ def test_a_narrow_character_set_is_reported_until_the_hints_are_followed(tmp_pat
         usual = settings.read_text() + 'INSTALLED_APPS += ["orbit_sdk.contrib.celery"]\n'
         settings.write_text(usual)
 
-        [statements] = re.findall(r"W050.*utf8mb3.*\n.*run: (.*);", project.manage("migrate"))
+        [statements] = re.findall(rf"W050.*{NARROW}.*\n.*run: (.*);", project.manage("migrate"))
         assert statements in project.manage(*CHECK)
         for table in ("outbox_outboxentry", "outbox_outboxcommand", "outbox_completionrecord", "celery_delivery"):
             assert f"`orbit_{table}`" in statements
@@ -41,7 +42,7 @@ def test_a_narrow_character_set_is_reported_until_the_hints_are_followed(tmp_pat
         project.manage("shell", "-c", ENQUEUE)
 
         settings.write_text(usual + 'DATABASES["default"]["OPTIONS"]["charset"] = "utf8"\n')
-        assert re.search(r"W050.*connection.*utf8mb3", project.manage(*CHECK))
+        assert re.search(rf"W050.*connection.*{NARROW}", project.manage(*CHECK))
 
 
 @pytest.mark.slow

@@ -46,7 +46,8 @@ DECISIONS: Final = (Decision.SUCCEEDED, Decision.FAILED, Decision.RETRY)  # CONT
 CHANGED: Final = "the task changed after it was selected"
 HAS_OPEN_STEP: Final = "the task has an open step, and its remaining steps would not run; resolve it individually"
 REPORTED_SUCCESS: Final = "its worker reported success after the lease expired; resolve the task individually"
-# Matches the *ordinary* UNKNOWN tasks: those for which no decision is refused or needs a further query.
+# Matches the *ordinary* UNKNOWN tasks, many of which can be resolved in one transaction. An open step, a debounce key,
+# an inquiry, a late report or a sequence can rule out a decision, so a task with one of them is checked by itself.
 IS_ORDINARY: Final = Q(
     ~Q(steps=Steps.OPEN),
     ~Q(is_debounced=True),
@@ -242,7 +243,10 @@ def resolve_together(
 def resolve_in_bulk(
     principal: Principal, task_id: str, decision: Decision, *, revision: int, reason: str, actor: Actor
 ) -> None:
-    """Resolves one task of a selection, even if it is not ordinary. Idempotent."""
+    """Resolves one task of a bulk action. Unlike `resolve_together`, it also takes one that is not ordinary.
+
+    It is idempotent.
+    """
     own = Task.objects.filter(task_id=task_id, namespace_id=principal.namespace_id)
     task = first_or_not_found(own.defer("payload", "result", "error"), NO_SUCH_TASK)
     principal.require_queue(task.queue_id)

@@ -130,7 +130,7 @@ class ClaimScheduler:
         self._advance_cycle(now)
         connection = self._connections[connection_id]
         if capacity > connection.free_capacity:
-            connection.capacity_grew_since_claim = True
+            connection.capacity_grew_since_claim = True  # After a full claim, more work is then expected.
         connection.free_capacity = capacity
         connection.urgent_capacity = urgent_capacity
         if self._is_shut_down or connection.state is RequestState.RUNNING:
@@ -252,6 +252,7 @@ class ClaimScheduler:
         connection.subtract_capacity(claimed)
         waitlist.claim_ended(was_full=connection.last_claim_was_full, left_to_others=left_to_others)
 
+        # A claim that stopped because the next task needs a free slot can go on if this worker or another has one.
         slot_became_free = needs_free_slot and (connection.free_slots or waitlist.has_free_slot_besides(connection))
         found_nothing_more = claimed == 0 or exhausted
         # The claim may have missed work that was announced while it ran.

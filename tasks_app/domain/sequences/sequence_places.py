@@ -99,7 +99,10 @@ def require_other_key_than_ancestors(request: SubmitRequest, parent: TaskRow | N
 
 
 def follows_refusal(submission: Submission, refused: Sequence[Submission]) -> bool:
-    """Whether accepting the submission could put it before a refused one that its sender will repeat."""
+    """Whether accepting the submission could put it before a refused one that its sender will repeat.
+
+    If so, the transaction ends before this submission. `remaining_items` prepares it for the next one.
+    """
     group = _ordered_group(submission)
     # A submission with `earlier_refusal` (see `remaining_items`) will be refused too, unless it is a duplicate. Neither
     # adds a task, so it cannot pass the refused one.

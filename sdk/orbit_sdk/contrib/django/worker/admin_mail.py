@@ -205,7 +205,7 @@ def _handler_of(entry: OutboxEntry) -> str:
 
 
 class UnknownTasks:
-    """Logs each UNKNOWN attempt once per process."""
+    """Logs each UNKNOWN attempt once per process, imports its task, and sends the alerts that are due."""
 
     def __init__(self, client: OrbitClient, mail: AdminMail | None = None) -> None:
         self._client = client
@@ -237,7 +237,10 @@ class UnknownTasks:
         return UNKNOWN_CHECK_SECONDS
 
     def _import_module_of(self, task_id: str) -> None:
-        """Import the task, because the job that enqueues `on_settled` tasks is idle until a task has that option."""
+        """Import the task, so that its `on_settled` task is enqueued once an operator has reconciled it.
+
+        The job that enqueues those is idle until this process has imported a task with that option.
+        """
         project_task(task_with_payload(self._client, task_id))
 
     def _resolving(self) -> set[str]:

@@ -255,7 +255,7 @@ class RankWriter:
 
 
 def _write_ranks(queue_id: str) -> None:
-    """Writes the turns, and counts each key's slots anew.
+    """Writes the turns, and counts each key's slots again.
 
     Adding this server's differences instead would count them twice if another server had recounted meanwhile.
     """

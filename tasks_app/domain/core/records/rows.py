@@ -72,7 +72,7 @@ class TaskRow:
     retry_on_request: bool | None  # The retry mode ON_REQUEST is stored as NEVER with this flag.
     tags: str | None = None
     sequence_key: str | None = None
-    sequence_continues: bool | None = None  # whether its sequence goes on if it fails
+    sequence_continues: bool | None = None  # whether its sequence continues if it fails
     first_task_id: str | None = None  # for a replay that inherits steps and children: the task that began its work
     unique_key: str | None = None
     is_debounced: bool | None = None

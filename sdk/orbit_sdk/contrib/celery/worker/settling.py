@@ -121,7 +121,7 @@ class Settlement:
             return self._settle_ended(task)
 
     def _has_left(self, task: Task) -> bool:
-        """Return whether the call had joined this unique task and was revoked, while the task goes on for others."""
+        """Return whether the call had joined this unique task and was revoked, while the task continues for others."""
         delivery = self._delivery
         has_joined = reference_in(task.payload) not in (None, delivery.reference)
         if (

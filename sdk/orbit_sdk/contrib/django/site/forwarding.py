@@ -42,7 +42,7 @@ def node_request(request: HttpRequest, path: str) -> tuple[Request, dict[str, st
     if request.method != "POST":
         body = b""
     elif request.content_type == "multipart/form-data":
-        # A multipart body cannot be read again after `request.POST`, so it is encoded anew. The site has no uploads.
+        # A multipart body cannot be read again after `request.POST`, so it is encoded again. The site has no uploads.
         body, headers["Content-Type"] = request.POST.urlencode().encode(), "application/x-www-form-urlencoded"
     else:
         body = request.body

@@ -84,7 +84,7 @@ class CaughtExceptions:
     def task_continues(self, step: str | None = None, *, is_sleep: bool = False) -> list[Future[None]]:
         """Record the exceptions that the task has caught, because it now begins an operation.
 
-        `step` is the operation's name if it is a step. The caller must wait for the returned commits before it continues.
+        `step` is the operation's name if it is a step. The caller must first wait for the returned commits.
         """
         with self._lock:
             visible_to_branch = [raised for raised in self._raised if raised.is_seen_by_current_branch()]

@@ -104,6 +104,7 @@ def test_the_poll_does_not_read_a_backlog_of_delayed_tasks(tenant):
     f.backlog(task_id, BACKLOG)
     if connection.vendor == "mysql":  # Like the sweep, it needs statistics there.
         analyze_tables()
+        idle_loops()  # MySQL 8.0 counts the rows of its data dictionary when it opens the tables again.
     assert_not_more(work_of(idle_loops), alone)
     assert "sweep" in idle_loops()
 

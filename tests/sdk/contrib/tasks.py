@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
+import django
 from django.tasks import TaskContext, task
 
 from orbit_sdk import App, Config
+
+if django.VERSION < (6, 1):  # Django's own decorator does not accept Orbit's options yet.
+    from orbit_sdk.contrib.django import task
 
 app = App(Config(default_queue="email", outbox=True))
 

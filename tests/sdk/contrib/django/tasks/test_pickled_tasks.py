@@ -28,6 +28,7 @@ def test_a_task_keeps_its_lambdas_and_what_using_changed():
     assert unpickled(changed) == changed != invoice
 
 
+@pytest.mark.smoke
 def test_a_result_can_be_refreshed_after_unpickling(settings):
     settings.TASKS = {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend"}}
     with orbit_in_memory() as orbit:

@@ -83,7 +83,7 @@ def renamed_charge(order: int) -> None:
 
 
 def test_a_backlog_is_read_in_full_pages_and_then_the_job_pauses(orbit: InMemoryOrbit, monkeypatch) -> None:
-    for module in ("simulation.endings", "tasks.endings", "contrib.django.worker.follow_ups"):
+    for module in ("testing.simulation.endings", "tasks.endings", "contrib.django.worker.follow_ups"):
         monkeypatch.setattr(f"orbit_sdk.{module}.ENDINGS_MAX", 2)
     results = task(on_settled=task(record))(charge).enqueue_many([((order,), {}) for order in range(3)])
     orbit.run_pending()

@@ -15,7 +15,7 @@ from tests.support.server import free_port
 from tools.dist import TEMPLATE_VARIABLE, isolated_environ
 
 TEMPLATE_URL = "https://github.com/cookiecutter/cookiecutter-django.git"
-TEMPLATE_COMMIT = "2d3b8809f288187b3014163a3310766b5f962cf9"
+TEMPLATE_COMMIT = "7f6f7e65cfe5274b917fd5b443b28af95262f1e5"
 TEMPLATE_PYTHON = "3.14"  # The template requires exactly this version, so `generate` replaces it.
 TOOLS = ("cookiecutter==2.7.1", "uv==0.14.0")  # The template's hook locks the project's pins with uv.
 ANSWERS = (

@@ -4,18 +4,22 @@ The server regularly checks with one query which loops have no work, and sets th
 """
 
 import itertools
+import logging
 import math
 import random
 import threading
 import time
 from collections.abc import Callable, Sequence
 
+from django.db import Error as DatabaseError
 from django.db import close_old_connections, connections
 
 from tasks_app.observability import telemetry
 from tasks_app.runtime import watchdog
 from tasks_app.runtime.first_start import first_start
 from tasks_app.runtime.overload import UNLOADED, Load
+
+logger = logging.getLogger(__name__)
 
 JITTER_RATIO = 0.2
 BATCHES_MAX = 50  # per run, so that one loop does not monopolize the database
@@ -138,7 +142,10 @@ class Loop:
             telemetry.LOOP_ERRORS.labels(loop=self.name).inc()
             if not failures:
                 telemetry.loop_failing(self.name, error)
-            close_old_connections()
+            try:
+                close_old_connections()
+            except DatabaseError:  # It would end the loop. The next run tries again.
+                logger.exception("a connection could not be closed")
             return failures + 1
         if failures:
             telemetry.loop_recovered(self.name)

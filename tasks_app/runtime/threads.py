@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
+from django.db import Error as DatabaseError
 from django.db import close_old_connections, connections
 
 from tasks_app.databases.pool import borrow_for
@@ -225,6 +226,9 @@ def _perform(job: _Job) -> None:
         result = job.work()
     except BaseException as error:
         job.future.set_exception(error)
-        close_old_connections()
+        try:
+            close_old_connections()
+        except DatabaseError:  # It would end the thread, and the pool would never get its place back.
+            logger.exception("a connection could not be closed")
     else:
         job.future.set_result(result)

@@ -150,6 +150,21 @@ def test_pause_grows_with_every_failure_up_to_its_bound_and_has_jitter() -> None
         assert seconds * 0.8 <= min(pauses) < max(pauses) <= seconds * 1.2
 
 
+def test_a_loop_survives_a_connection_that_cannot_be_closed(run, work: Work, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse() -> None:
+        if work.calls == 1:
+            work.calls += 1
+            raise OperationalError(2006, "already closed")
+
+    monkeypatch.setattr(periodic, "PAUSE_SECONDS_MAX", 0.0)
+    monkeypatch.setattr(periodic, "close_old_connections", refuse)
+    work.error = OperationalError(2013, "lost connection")
+    loop = Loop("l", 0.01, work)
+    run(loop)
+    eventually(lambda: work.calls > 2 or not loop.is_running)
+    assert loop.is_running
+
+
 def test_a_loop_with_much_to_do_pauses_between_its_parts_in_overload(
     run, work: Work, monkeypatch: pytest.MonkeyPatch
 ) -> None:

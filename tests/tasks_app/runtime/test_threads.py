@@ -3,8 +3,10 @@
 import asyncio
 import threading
 from collections.abc import Iterator
+from unittest import mock
 
 import pytest
+from django.db import DatabaseError
 
 from tasks_app.runtime.overload import Load, Use
 from tasks_app.runtime.threads import BoundedPool, PoolSaturated
@@ -32,6 +34,14 @@ def test_a_transaction_error_reaches_the_caller_and_the_thread_continues() -> No
     with pytest.raises(ZeroDivisionError):
         pool.submit(lambda: 1 // 0).result(DEFAULT_TIMEOUT_SECONDS)
     assert pool.submit(lambda: "still here").result(DEFAULT_TIMEOUT_SECONDS) == "still here"
+
+
+def test_the_thread_continues_if_its_connection_cannot_be_closed_after_an_error() -> None:
+    pool = BoundedPool("p", threads=1, waiting_max=1)
+    with mock.patch("tasks_app.runtime.threads.close_old_connections", side_effect=[None, DatabaseError, None]):
+        with pytest.raises(ZeroDivisionError):
+            pool.submit(lambda: 1 // 0).result(DEFAULT_TIMEOUT_SECONDS)
+        assert pool.submit(lambda: "still here").result(DEFAULT_TIMEOUT_SECONDS) == "still here"
 
 
 def test_no_more_transactions_run_at_once_than_there_are_threads(gate: threading.Event) -> None:

@@ -19,8 +19,6 @@ from tests.support.server import ROOT, free_port
 
 # These lines start a program that uses neither Django nor Orbit. tests/system/test_webhook_receiver.py runs it.
 NOT_RUN = ("export WEBHOOK_SECRET=", "python3 examples/webhook_receiver.py")
-# 1.10.0 expects an App to refuse options that it now has. Its example of a workaround must still run.
-WITHOUT_REFUSALS = "checks.check_refused_options = lambda page: page.run('submit_task(')"
 
 
 def start(project, stack, name, *arguments):
@@ -51,7 +49,7 @@ def test_every_example_does_what_its_guide_says(release, tmp_path, subtests):
         strict = start(project, stack, "strict", "orbit", "--backend", "strict")
         start(project, stack, "app", "orbit_cli", "worker", "mail:app", "--max-tasks", "1000")
         strict.wait_until_ready()
-        program = f"import checks; {WITHOUT_REFUSALS}; checks.main({pages})"
+        program = f"import checks; checks.main({pages})"
         shell = project.popen("manage.py", "shell", "-v0", "-c", program, stdout=subprocess.PIPE)
 
         for page in pages:

@@ -28,6 +28,7 @@ Entry = tuple[str, Iterable[str]]
 DOCUMENTED = {
     "orbit_sdk.contrib.celery": ["Unsupported"],
     "orbit_sdk.contrib.django": ["OrbitBackend", "Task", "TaskContext", "TaskResult", "task"],
+    "orbit_sdk.contrib.django.admin": ["OutboxEntryAdmin"],
     "orbit_sdk.contrib.django.backend": ["OrbitBackend", "OrbitTaskCanceled", "OrbitTaskExpired", "OrbitTaskFailed"],
     "orbit_sdk.contrib.django.models": ["OutboxEntry"],
     "orbit_sdk.contrib.django.outbox": ["OutboxConflict", "retry", "submit"],

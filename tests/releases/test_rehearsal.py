@@ -7,6 +7,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from django.db.migrations.loader import MigrationLoader
 
 from tests.releases.archive import ROOT, version_of
 from tests.releases.deployment import LATEST, checkout_of, install_server
@@ -35,7 +36,8 @@ def test_a_deploy_under_node_harms_nothing(tmp_path: Path) -> None:
         site.open()
 
         site.install()
-        assert_both_servers_are_named(site.refusal_of("-m", "django", *arguments_in(migrate_orbit)))
+        if needs_stopped_servers():
+            assert_both_servers_are_named(site.refusal_of("-m", "django", *arguments_in(migrate_orbit)))
         site.stop_instances()
         site.manage(*arguments_in(migrate_orbit))
         site.manage(*arguments_in(migrate))
@@ -67,7 +69,8 @@ def test_a_deploy_with_separate_servers_harms_nothing(tmp_path: Path) -> None:
         environ = orbit_environ(orbit_url, DJANGO_SETTINGS_MODULE="orbit_project.settings")
 
         site.install()
-        assert_both_servers_are_named(site.refusal_of(*migrate_command, **environ))
+        if needs_stopped_servers():
+            assert_both_servers_are_named(site.refusal_of(*migrate_command, **environ))
         site.stop_instances()
         with site.customers.only_ordering():  # As the manual says, results and `cancel_all()` need a server.
             assert [server.stop() for server in servers] == [0, 0]
@@ -82,6 +85,16 @@ def test_a_deploy_with_separate_servers_harms_nothing(tmp_path: Path) -> None:
         restart_webs(site)
 
         assert broken_promises(site) == []
+
+
+def needs_stopped_servers() -> bool:
+    """Whether a migration that the latest release lacks cannot run beside its servers."""
+    return any(
+        getattr(migration, "needs_stopped_servers", False)
+        for migration in MigrationLoader(None).disk_migrations.values()
+        if not (checkout_of(LATEST) / f"{migration.__module__.replace('.', '/')}.py").exists()
+        and migration.app_label != "orbit_outbox"
+    )
 
 
 def assert_both_servers_are_named(output: str) -> None:

@@ -25,6 +25,8 @@ priority always goes first, or AGED, under which it only gives a task a head sta
 task again, as a new task.
 """
 
+from typing import TYPE_CHECKING
+
 from orbit_sdk.contract.version import VERSION as __version__
 lazy from orbit_sdk.app import App, Config, Priority, QueueConfig, TaskHandle, chain, chord, group
 lazy from orbit_sdk.client.asynchronous import AsyncOrbitClient
@@ -114,6 +116,11 @@ lazy from orbit_sdk.worker import (
     WorkerStuck,
 )
 
+if TYPE_CHECKING:
+    from orbit_sdk.worker.handling.async_types import AsyncContext
+else:
+    lazy from orbit_sdk.worker.handling.context import Context as AsyncContext
+
 __all__ = ["App", "Config", "Priority", "QueueConfig", "TaskHandle", "__version__", "chain", "chord", "group"]
 
 # Clients and requests
@@ -139,4 +146,4 @@ __all__ += ["UnsupportedMediaType", "UnverifiableResponse", "UpstreamFailed", "W
 
 # Workers and the handler API
 __all__ += ["Cancelled", "ChildFailed", "Context", "DuplicateStep", "Fail", "Retry", "TaskLogHandler", "Unknown"]
-__all__ += ["Done", "NotDone", "Snooze", "Worker", "WorkerRefused", "WorkerStuck"]
+__all__ += ["AsyncContext", "Done", "NotDone", "Snooze", "Worker", "WorkerRefused", "WorkerStuck"]

@@ -1,9 +1,10 @@
 """Steps, for tools/typed_programs.py."""
 
-from typing import TypedDict
+import asyncio
+from typing import Any, TypedDict, assert_type
 
-from orbit_sdk import Context, NotDone
-from orbit_sdk.contrib.django import TaskContext
+from orbit_sdk import AsyncContext, Context, NotDone
+from orbit_sdk.contrib.django import AsyncTaskContext, TaskContext
 
 
 class Parcel(TypedDict):
@@ -34,42 +35,65 @@ async def fetch(url: str) -> int:
     return len(url)
 
 
+def untyped() -> Any: ...
+
+
 def in_a_django_task(context: TaskContext) -> str:
-    payment: str = context.step("a", charge, 1)
+    assert_type(context.step("a", charge, 1), str)
+    assert_type(context.using(once=True).step("a", charge, 1), str)
     context.step("a", lambda: 1)
-    context.step("a", lambda: 1, once=True)
     context.step("a", max, 1, 2)
     context.step("a", ship, {"grams": 1})
-    context.step("a", ship, {"grams": 1}, once=True)
-    context.step("a", log, "b", "c", d=1, once=True)
-    context.step("a", charge, 1, 2, once=True, refused=(KeyError, ValueError))
+    context.step("a", log, "b", "c", d=1)
+    context.step("a", charge, order_id=1)
+    context.step("a", book, 1, [None], "c", 2, 3, note="d")
+    context.sleep("a", 1)
     context.step("a", charge, 1, note="b", atomic=True)  # mistake
-    context.step("a", charge, 1, 2, note="b", once=True)
-    context.step("a", charge, order_id=1, once=True)
-    context.step("a", book, 1, ["b"], "c", nights=2, once=True)
-    context.step("a", book, 1, [None], "c", 2, note="d", once=True)
-    context.step("a", book, 1, ["b"], "c", 2, 3, note="d", once=True)
+    context.step("a", charge, 1, once=True)  # mistake
+    context.step("a", charge, 1, refused=KeyError)  # mistake
     context.step("a", charge, "1")  # mistake
     context.step("a", charge)  # mistake
     context.step("a", charge(1))  # mistake
     context.step(charge, 1)  # mistake
     context.step("a", charge, 1, 2, True)  # mistake
-    context.step("a", charge, "1", once=True)  # mistake
-    context.step("a", charge, once=True)  # mistake
-    context.step("a", charge, 1, note=2, once=True)  # mistake
-    context.step("a", charge, 1, onec=True)  # mistake
-    context.step("a", charge, 1, once="yes")  # mistake
-    context.step("a", charge, 1, once=True, refused=("declined",))  # mistake
-    context.step("a", book, 1, [], "c", "2", once=True)  # mistake
+    context.step("a", charge, 1, note=2)  # mistake
     context.step("a", book, 1, [], "c", 2, "3")  # mistake
-    return payment
+    print(context.step("a", charge, 1) + 1)  # mistake
+    return context.step("a", len, "b")  # mistake
 
 
-async def in_an_async_handler(ctx: Context) -> None:
-    await ctx.step("a", fetch, "b", once=True)
-    await ctx.step("a", charge, 1)
+async def in_an_async_handler(ctx: AsyncContext) -> int:
+    assert_type(await ctx.step("a", fetch, "b"), int)
+    assert_type(await ctx.step("a", lambda: fetch("b")), int)
+    assert_type(await ctx.step("a", charge, 1), str)
+    print((await ctx.step("a", untyped)).anything)
+    await asyncio.gather(ctx.step("a", fetch, "b"), ctx.sleep("b", 1))
+    await asyncio.create_task(ctx.wait_for("a"))
     await ctx.step("a", fetch, 1)  # mistake
-    await ctx.step("a", charge, "1", once=True)  # mistake
+    await ctx.step("a", charge, "1")  # mistake
+    return await ctx.step("a", charge, 1)  # mistake
+
+
+def report(context: TaskContext) -> None:
+    context.progress(50, context.task_result.id)
+
+
+async def without_await(context: AsyncTaskContext) -> str:
+    report(context)
+    context.step("a", fetch, "b")  # mistake
+    context.step("a", charge, 1)  # mistake
+    context.using(once=True).step("a", charge, 1)  # mistake
+    context.sleep("a", 1)  # mistake
+    context.wait_for("a")  # mistake
+    context.wait_for_any(["a", "b"])  # mistake
+    print(context.wait_for("a")["by"])  # mistake
+    return context.step("a", charge, 1)  # mistake
+
+
+async def with_the_plain_annotation(ctx: Context) -> None:
+    assert_type(await ctx.step("a", fetch, "b"), int)
+    await ctx.sleep("a", 1)
+    ctx.step("a", fetch, "b")  # mistake
 
 
 def with_options(context: TaskContext) -> str:
@@ -86,7 +110,7 @@ def with_options(context: TaskContext) -> str:
     return payment
 
 
-async def with_options_in_an_async_handler(ctx: Context) -> None:
-    await ctx.using(once=True).step("a", fetch, "b")
-    await ctx.using(atomic=True).step("a", charge, 1)
+async def with_options_in_an_async_handler(ctx: AsyncContext) -> None:
+    assert_type(await ctx.using(once=True).step("a", fetch, "b"), int)
+    assert_type(await ctx.using(atomic=True).step("a", charge, 1), str)
     await ctx.using(once=True).step("a", fetch, 1)  # mistake

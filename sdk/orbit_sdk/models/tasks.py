@@ -73,8 +73,8 @@ class RetryPolicy:
 
 
 @dataclass(frozen=True)
-class SubmitTask:
-    """A task to submit.
+class SubmitTask[R = Any]:
+    """A task to submit. `ctx.child()` returns a `SubmitTask[R]` for a task whose result has the type `R`.
 
     `queue` is a queue's name or ID, and `handler` names the handler that runs the task. `payload` is a JSON value of up
     to 256 KiB. `handler_version` and `payload_version` are the versions of the handler and of the payload's format.

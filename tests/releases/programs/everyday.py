@@ -2,6 +2,7 @@
 
 import secrets
 import threading
+from functools import partial
 from typing import Any
 
 import orbit_sdk
@@ -34,7 +35,9 @@ def until_stopped(ctx: Context, payload: Any) -> None:
 
 
 def charge(ctx: Context, payload: Any) -> Any:
-    charged = ctx.step("charge", lambda: payload, once=True)
+    # The earliest releases have no `using`.
+    once = ctx.using(once=True).step if hasattr(ctx, "using") else partial(ctx.step, once=True)
+    charged = once("charge", lambda: payload)
     (sent,) = ctx.gather([ctx.child("add", [charged, 1])])
     return sent, ctx.wait_for("receipt")
 

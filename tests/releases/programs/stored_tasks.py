@@ -9,6 +9,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -59,7 +60,9 @@ def charge() -> str:
 
 
 def parent(ctx: Context, payload: Any) -> Any:
-    charged = ctx.step("charge", charge, once=True)
+    # The earliest releases have no `using`.
+    once = ctx.using(once=True).step if hasattr(ctx, "using") else partial(ctx.step, once=True)
+    charged = once("charge", charge)
     finished = ctx.gather([ctx.child("echo", 1)])
     waiting = ctx.gather([ctx.child("echo", 2), ctx.child("deployed_later", 3)])
     return [charged, finished, waiting]

@@ -8,6 +8,7 @@ import os
 import sys
 import time
 import uuid
+from functools import partial
 
 from orbit_sdk import OrbitClient, RetryPolicy, SubmitTask, Worker
 
@@ -34,7 +35,9 @@ def gather(ctx, *names, **options):
 
 @worker.handler("plain", steps=True)
 def plain(ctx, payload):
-    done = [ctx.step("charge", ran, "charge", once=True), gather(ctx), gather(ctx, "p1", "p2")]
+    # The earliest releases have no `using`.
+    once = ctx.using(once=True).step if hasattr(ctx, "using") else partial(ctx.step, once=True)
+    done = [once("charge", ran, "charge"), gather(ctx), gather(ctx, "p1", "p2")]
     ctx.publish("child", ["p3"])
     done += [gather(ctx, "p4", name="named"), ctx.step("inner", gather, ctx, "p5"), gather(ctx, "p6", strict=True)]
     ctx.wait_for("deployed", timeout=3600)

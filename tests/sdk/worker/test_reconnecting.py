@@ -370,7 +370,7 @@ def test_a_worker_can_be_started_again(node: FakeNode, worker: Worker) -> None:
 @pytest.mark.parametrize("what", [CUT, CUT_AFTER, UNAVAILABLE])
 def test_a_step_whose_answer_was_lost_is_reported_again(node: FakeNode, worker: Worker, what: str) -> None:
     done: list[int] = []
-    worker.handler("order", steps=True)(lambda ctx, payload: ctx.step("charge", done.append, 1, once=True))
+    worker.handler("order", steps=True)(lambda ctx, payload: ctx.using(once=True).step("charge", done.append, 1))
     node.script["step"].append(what)
     attempt = node.submit("order")
     with worker:

@@ -64,7 +64,7 @@ def test_the_snooze_of_a_branch_prevails_and_lets_a_once_step_end(return_excepti
             await refused.wait()
             return await ctx.step("inner", int)
 
-        branches = ctx.wait_for("approved"), ctx.step("call", call), ctx.step("charge", charge, once=True)
+        branches = ctx.wait_for("approved"), ctx.step("call", call), ctx.using(once=True).step("charge", charge)
         await asyncio.gather(*branches, return_exceptions=return_exceptions)
 
     run = run_handler(workflow, None)
@@ -74,7 +74,7 @@ def test_the_snooze_of_a_branch_prevails_and_lets_a_once_step_end(return_excepti
 def test_an_inner_step_cannot_undo_a_once_step():
     def workflow(ctx, payload):
         try:
-            ctx.step("charge", lambda: ctx.step("mail", refuse), once=True)
+            ctx.using(once=True).step("charge", lambda: ctx.step("mail", refuse))
         finally:
             ctx.step("clean up", str)
 

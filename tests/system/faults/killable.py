@@ -289,7 +289,7 @@ def worker(orders: Orders) -> None:
     @made.handler("order", steps=True)
     def order(ctx: Context, payload: Any) -> Any:
         with told(ctx):
-            ctx.step("charge", act, ctx, once=True)
+            ctx.using(once=True).step("charge", act, ctx)
             ctx.sleep("pause", 1.2)
             retry = RetryPolicy.safe(20, initial_backoff_ms=50)
             return len(ctx.gather([ctx.child("echo", n, retry=retry) for n in range(CHILDREN)], return_exceptions=True))

@@ -66,7 +66,7 @@ def test_a_kill_at_a_commit_charges_nobody_twice_and_leaves_nobody_waiting(
 
         @worker.handler("order", steps=True)
         def order(ctx: Context, payload: Any) -> Any:
-            ctx.step("charge", charged.append, payload, once=True)
+            ctx.using(once=True).step("charge", charged.append, payload)
             # A node may take longer to come back than a lease lives.
             retry = RetryPolicy.safe(20, initial_backoff_ms=0)
             children = [ctx.child("child", number, retry=retry) for number in range(2)]

@@ -26,7 +26,7 @@ def charge() -> None:
 
 
 def order(ctx: Context, payload: Any) -> Any:
-    ctx.step("charge card", charge, once=True)
+    ctx.using(once=True).step("charge card", charge)
     return ctx.wait_for("approved")
 
 

@@ -15,7 +15,7 @@ NAMES = "abc"
 
 
 def in_sequence(ctx, work):
-    return [ctx.step(name, work, name, once=True) for name in NAMES]
+    return [ctx.using(once=True).step(name, work, name) for name in NAMES]
 
 
 def with_cleanup(ctx, work):
@@ -31,23 +31,25 @@ def inside_a_step(ctx, work):
 
 
 async def in_a_coroutine(ctx, work):
-    return [await ctx.step(name, work, name, once=True) for name in NAMES]
+    return [await ctx.using(once=True).step(name, work, name) for name in NAMES]
 
 
 async def in_branches(ctx, work):
-    results = await asyncio.gather(*(ctx.step(name, work, name, once=True) for name in NAMES), return_exceptions=True)
+    results = await asyncio.gather(
+        *(ctx.using(once=True).step(name, work, name) for name in NAMES), return_exceptions=True
+    )
     assert results == list(NAMES)
     return results
 
 
 async def in_a_task_group(ctx, work):
     async with asyncio.TaskGroup() as group:
-        branches = [group.create_task(ctx.step(name, work, name, once=True)) for name in NAMES]
+        branches = [group.create_task(ctx.using(once=True).step(name, work, name)) for name in NAMES]
     return [branch.result() for branch in branches]
 
 
 def inside_a_once_step(ctx, work):
-    return ctx.step("all", with_cleanup, ctx, work, once=True)
+    return ctx.using(once=True).step("all", with_cleanup, ctx, work)
 
 
 def in_a_thread(ctx, work):

@@ -90,7 +90,7 @@ def test_the_results_of_children_leave_room_for_steps(app, text):
     @app.task(steps=True)
     def report(ctx):
         pages = ctx.gather([ctx.child(text, (250_000,))] * 2)
-        cover = ctx.step("cover", lambda: "x" * 100_000, once=True)
+        cover = ctx.using(once=True).step("cover", lambda: "x" * 100_000)
         return [len(one) for one in (*pages, cover, *ctx.gather([ctx.child(text, (1,))]))]
 
     assert result_of(app, report.delay()) == [250_000, 250_000, 100_000, 1]

@@ -114,7 +114,7 @@ def test_the_result_of_an_open_step_survives_a_network_outage(
 
     with SilentLink(orbit_server.server.port) as link:
         worker = Worker.from_credentials(replace(orbit.credentials, url=link.url), queues=[queue])
-        worker.handler("checkout", steps=True)(lambda ctx, payload: [ctx.step("charge", charge, once=True)])
+        worker.handler("checkout", steps=True)(lambda ctx, payload: [ctx.using(once=True).step("charge", charge)])
         with worker:
             assert orbit.wait_task(task_id, timeout=30).state is TaskState.UNKNOWN
             link.reset()
@@ -129,7 +129,7 @@ def test_a_step_that_returns_late_lets_the_next_attempt_continue(orbit: OrbitCli
 
     @worker.handler("checkout", steps=True)
     def checkout(ctx, payload):
-        charged_in = ctx.step("charge", lambda: bank_answers.wait(60) and ctx.attempt, once=True)
+        charged_in = ctx.using(once=True).step("charge", lambda: bank_answers.wait(60) and ctx.attempt)
         continued_in.append(ctx.attempt)
         return charged_in
 

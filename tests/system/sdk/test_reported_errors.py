@@ -17,7 +17,7 @@ def charge() -> None:
 def test_a_failure_reported_while_a_step_is_open_is_the_cause(place: Place) -> None:
     def order(ctx: Context, payload: Any) -> None:
         try:
-            ctx.step("charge", charge, once=True)
+            ctx.using(once=True).step("charge", charge)
         except Unknown:
             charge()
 
@@ -29,7 +29,7 @@ def test_a_failure_reported_while_a_step_is_open_is_the_cause(place: Place) -> N
 
 def test_a_failure_raised_inside_a_step_keeps_its_details(place: Place) -> None:
     def order(ctx: Context, payload: Any) -> None:
-        ctx.step("charge", charge, once=True)
+        ctx.using(once=True).step("charge", charge)
 
     error = place.until(place.submit(order), TaskState.UNKNOWN).error
     assert "DECLINED: card declined" in error.message

@@ -25,9 +25,9 @@ def test_a_replay_keeps_a_caught_exception_and_repeats_an_uncaught_one(place: Pl
 
     def order(ctx: Context, payload: Any) -> None:
         try:
-            ctx.step("card", fail_once, "card", once=True, refused=(Fail,))
+            ctx.using(once=True, refused=(Fail,)).step("card", fail_once, "card")
         except Fail:
-            ctx.step("wallet", calls.append, "wallet", once=True)
+            ctx.using(once=True).step("wallet", calls.append, "wallet")
         try:
             ctx.step("mail", fail_once, "mail")
         finally:
@@ -43,7 +43,7 @@ def test_a_replay_keeps_a_caught_exception_and_repeats_an_uncaught_one(place: Pl
 @pytest.mark.smoke
 def test_signals_and_what_is_recorded_can_be_seen(place: Place) -> None:
     def order(ctx: Context, payload: Any) -> Any:
-        paid = ctx.step("charge", lambda: {"id": 7, "sum": payload}, once=True)
+        paid = ctx.using(once=True).step("charge", lambda: {"id": 7, "sum": payload})
         return [paid["id"], ctx.wait_for("approved")]
 
     task_id = place.submit(order, 9007199254740993)
@@ -72,7 +72,7 @@ def test_a_person_decides_about_the_open_step(place: Place, happened: bool, canc
     charged: list[int] = []
 
     def order(ctx: Context, payload: Any) -> Any:
-        return [ctx.step("price", lambda: 5), ctx.step("charge", charge, ctx.task.task_id, once=True)]
+        return [ctx.step("price", lambda: 5), ctx.using(once=True).step("charge", charge, ctx.task.task_id)]
 
     def charge(task_id: str) -> int:
         if canceled:
@@ -101,7 +101,7 @@ def test_a_replay_resumes_after_the_completed_steps_by_default(place: Place) -> 
     is_broken = [True]
 
     def order(ctx: Context, payload: Any) -> Any:
-        ctx.step("charge", lambda: charged.append(1), once=True)
+        ctx.using(once=True).step("charge", lambda: charged.append(1))
         if is_broken:
             raise Fail("BROKEN")
         return len(charged)
@@ -119,7 +119,7 @@ def test_a_parent_is_replayed_behind_its_charge_once_the_child_that_failed_was(p
     is_broken = [True]
 
     def order(ctx: Context, payload: Any) -> Any:
-        ctx.step("charge", lambda: charged.append(1), once=True)
+        ctx.using(once=True).step("charge", lambda: charged.append(1))
         return ctx.gather([ctx.child("photo", number) for number in range(3)])
 
     def photo(ctx: Context, payload: Any) -> Any:
@@ -165,11 +165,11 @@ def test_branches_of_a_coroutine_wait_together_and_finish_what_they_began(place:
         return name
 
     async def approved(ctx: Context, name: str) -> str:
-        return await ctx.step(f"charge {name}", charge, await ctx.wait_for(name), once=True)
+        return await ctx.using(once=True).step(f"charge {name}", charge, await ctx.wait_for(name))
 
     async def order(ctx: Context, payload: Any) -> Any:
         return await asyncio.gather(
-            approved(ctx, "a"), ctx.step("charge", charge, "at once", once=True), approved(ctx, "b")
+            approved(ctx, "a"), ctx.using(once=True).step("charge", charge, "at once"), approved(ctx, "b")
         )
 
     task_id = place.submit(order)
@@ -201,7 +201,7 @@ def test_branches_may_come_to_their_children_in_any_order(place: Place) -> None:
 
 def test_results_that_are_too_large_are_refused_before_they_are_sent(place: Place) -> None:
     def order(ctx: Context, payload: Any) -> Any:
-        ctx.step("film", lambda: "x" * 2**21, once=payload)
+        ctx.using(once=payload).step("film", lambda: "x" * 2**21)
 
     plain, once = place.submit(order, False), place.submit(order, True)
     failed = place.until(plain, TaskState.FAILED)
@@ -308,7 +308,7 @@ def test_the_exception_of_a_once_step_is_reported_although_another_branch_waits(
         raise TimeoutError("the bank did not answer")
 
     async def pay(ctx: Context, payload: Any) -> Any:
-        await asyncio.gather(ctx.step("charge", charge, once=True), ctx.wait_for("approved"))
+        await asyncio.gather(ctx.using(once=True).step("charge", charge), ctx.wait_for("approved"))
 
     task = place.until(place.submit(pay), TaskState.UNKNOWN)
 
@@ -321,7 +321,7 @@ def test_the_exception_of_a_once_step_is_reported_although_another_branch_waits(
 )
 def test_a_mistake_in_the_call_of_a_once_step_is_not_an_unknown_outcome(place: Place, function, refused) -> None:
     place.worker.handler("pay", steps=True)(
-        lambda ctx, payload: ctx.step("charge", function, once=True, refused=refused)
+        lambda ctx, payload: ctx.using(once=True, refused=refused).step("charge", function)
     )
     accepted = place.orbit.submit_task(secrets.token_hex(8), SubmitTask(place.queue.queue_id, "pay", None))
 

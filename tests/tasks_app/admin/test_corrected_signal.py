@@ -24,7 +24,7 @@ def test_the_charge_runs_once_however_often_the_signal_is_corrected(world: World
     charges: list[int] = []
 
     def fulfil(ctx: Context, order: Any) -> Any:
-        ctx.step("charge", charges.append, order["id"], once=True)
+        ctx.using(once=True).step("charge", charges.append, order["id"])
         approval = ctx.wait_for("approved", timeout=3600)
         approver = ctx.step("find approver", approval.get, "by")
         if approver is None:

@@ -23,10 +23,11 @@ lazy from orbit_sdk.contrib.django.backend import OrbitBackend
 lazy from orbit_sdk.contrib.django.tasks.decorator import task
 
 if TYPE_CHECKING:
-    from orbit_sdk.contrib.django.tasks.task_types import Task, TaskContext, TaskResult
+    from orbit_sdk.contrib.django.tasks.task_types import AsyncTaskContext, Task, TaskContext, TaskResult
 else:
+    lazy from orbit_sdk.contrib.django.defining.context import OrbitTaskContext as AsyncTaskContext
     lazy from orbit_sdk.contrib.django.defining.context import OrbitTaskContext as TaskContext
     lazy from orbit_sdk.contrib.django.defining.task import OrbitTask as Task
     lazy from orbit_sdk.contrib.django.results.result import OrbitTaskResult as TaskResult
 
-__all__ = ["OrbitBackend", "Task", "TaskContext", "TaskResult", "task"]
+__all__ = ["AsyncTaskContext", "OrbitBackend", "Task", "TaskContext", "TaskResult", "task"]

@@ -25,6 +25,7 @@ from orbit_sdk.errors import ConfigError, IdempotencyConflict, InvalidRequest, W
 from orbit_sdk.models.tasks import Accepted, RetryPolicy, SubmitTask, checked_retry
 from orbit_sdk.worker.handling.atomic import atomic_step
 from orbit_sdk.worker.handling.child_calls import gather_children, publish_child
+from orbit_sdk.worker.handling.child_types import apublish_method, child_method, gather_method, publish_method
 from orbit_sdk.worker.handling.logs import ContextLog
 from orbit_sdk.worker.outcomes import Cancelled, Died, Fail, Suspended, clean_message
 from orbit_sdk.worker.workflows.caller import OfferedTask as OfferedTask
@@ -43,7 +44,6 @@ from orbit_sdk.worker.workflows.step_options import (
     exception_classes,
     not_callable,
     refuse_options,
-    step_method,
 )
 from orbit_sdk.worker.workflows.step_retries import StepRetry
 from orbit_sdk.worker.workflows.step_values import StepValues
@@ -199,17 +199,7 @@ class Context:
             self._write_log, {**ids, "attempt": self.attempt, "handler": self.task.handler}, self.task.masking
         )
 
-    @step_method
-    def step(
-        self,
-        name: str,
-        function: Callable[..., Any],
-        /,
-        *args: Any,
-        once: bool = False,
-        refused: tuple[type[BaseException], ...] = (),
-        **kwargs: Any,
-    ) -> Any:
+    def step[**P, R](self, name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run `function(*args, **kwargs)` as a durable step. In a coroutine, use `await ctx.step(…)`.
 
         The result is recorded under `name`. It is a JSON value, a type that the function's annotation names, or in a
@@ -223,7 +213,8 @@ class Context:
         After a cancel, a new step, wait or child raises Cancelled, except while that exception is being handled.
         """
         refuse_options(name, kwargs)
-        return self._step(StepOptions(once, refused), name, function, *args, **kwargs)
+        result: R = self._step(StepOptions(), name, function, *args, **kwargs)
+        return result
 
     def using(
         self,
@@ -402,6 +393,7 @@ class Context:
             raise ConfigError(f"{self.task.handler}: steps and waits need steps=True in its decorator")
         return self._steps
 
+    @publish_method
     def publish(
         self,
         handler: str | TaskDefinition,
@@ -429,6 +421,7 @@ class Context:
         accepted: Accepted = drive(work, perform)
         return accepted
 
+    @apublish_method
     async def apublish(
         self,
         handler: str | TaskDefinition,
@@ -456,6 +449,7 @@ class Context:
             return Fail(STEP_CHANGED, "an earlier attempt published another child at this position: pass a key=")
         return error
 
+    @child_method
     def child(self, handler: str | TaskDefinition, payload: Any = None, **options: Unpack[ChildOptions]) -> SubmitTask:
         """Describe a child task for `gather` without submitting it. Takes the arguments of `publish`, except `key`.
 
@@ -465,6 +459,7 @@ class Context:
         self._ungathered = child.handler
         return replace(child, debounce=options.get("debounce"), unique_key=None)
 
+    @gather_method
     def gather(
         self,
         children: Iterable[SubmitTask],

@@ -30,11 +30,9 @@ class Parent(Caller, Protocol):
     def _require_publisher(self) -> ChildPublisher: ...
 
 
-class ChildOptions(TypedDict, total=False):
+class SubmissionOptions(TypedDict, total=False):
     """The options of a child task. Without a `priority` or a `fairness_key`, the child inherits the parent's."""
 
-    args: Sequence[Any]
-    kwargs: Mapping[str, Any] | None
     queue: str | None
     version: str
     payload_version: str
@@ -50,6 +48,11 @@ class ChildOptions(TypedDict, total=False):
     tags: Sequence[str]
     sequence_key: str | None
     sequence_on_failure: SequenceOnFailure | None
+
+
+class ChildOptions(SubmissionOptions, total=False):
+    args: Sequence[Any]
+    kwargs: Mapping[str, Any] | None
 
 
 def build_child(parent: Parent, handler: str | TaskDefinition, payload: Any, options: ChildOptions) -> SubmitTask:

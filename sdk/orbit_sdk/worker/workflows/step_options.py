@@ -1,4 +1,4 @@
-"""Defines the options of a step, which come from `ctx.using`. `ctx.step` takes only `once` and `refused`.
+"""Defines the options of a step, which come from `ctx.using`.
 
 A once step's reconcile function is recorded with the step's arguments, so that any worker can call it. Running the task
 again up to the step would repeat the code before it, and could compute other arguments.
@@ -11,19 +11,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 from pkgutil import resolve_name
-from typing import (
-    Any,
-    Concatenate,
-    Never,
-    ParamSpec,
-    Protocol,
-    TypeGuard,
-    TypeVar,
-    TypeVarTuple,
-    cast,
-    get_args,
-    overload,
-)
+from typing import Any, TypeGuard, cast, get_args
 
 from orbit_sdk.contract.limits import RECONCILE_CALL_BYTES_MAX
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode_text
@@ -32,20 +20,11 @@ from orbit_sdk.encoding.values import annotations_of, marked, restored
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.workflows.reconciling import Done, NotDone, accepts, checked_after_ms
 
-P = ParamSpec("P")
 StepFunction = Callable[..., object]
 
 _CALL_LEVEL = 5  # How deeply the call is nested in the message `step`: {"items": [{"reconcile": {"call": …}}]}
 RULE = "a function at the top level of a module that imports Done or NotDone"
 
-Ts = TypeVarTuple("Ts")
-A = TypeVar("A")
-B = TypeVar("B")
-C = TypeVar("C")
-D = TypeVar("D")
-
-# The callable only makes mypy infer A from the step's function first, so that a literal can match a TypedDict.
-type Arg[A] = A | Callable[[A], Never]
 Refused = type[BaseException] | tuple[type[BaseException], ...]
 Reconcile = Callable[..., object] | None
 After = float | timedelta | None
@@ -57,17 +36,17 @@ class StepRunner:
     def __init__(self, run: Callable[..., object]) -> None:
         self._run = run
 
-    def step(self, name: str, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Any:
+    def step[**P, R](self, name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """See `Context.step`. The function receives every argument, even one that has the name of an option."""
-        return self._run(name, function, *args, **kwargs)
+        return cast(R, self._run(name, function, *args, **kwargs))
 
 
 @dataclass(frozen=True, slots=True)
 class StepOptions:
     """The options of one step. They are checked only when the step runs, so that an error can name the step."""
 
-    once: bool
-    refused: object  # the exceptions which mean that a once step had no effect
+    once: bool = False
+    refused: object = ()  # the exceptions which mean that a once step had no effect
     atomic: object = False
     reconcile: object = None
     reconcile_after: object = None
@@ -101,7 +80,7 @@ def refuse_options(name: str, kwargs: Mapping[str, object]) -> None:
 
     A function with `**kwargs` would accept it as an argument, and run without the expected protection.
     """
-    for keyword in ("atomic", "reconcile", "reconcile_after"):
+    for keyword in ("once", "refused", "atomic", "reconcile", "reconcile_after"):
         if keyword in kwargs:
             advice = f"write using({keyword}=...).step(...) for the option, or using().step(...) for an argument"
             raise ConfigError(f"step {name!r}: step() does not take {keyword}: {advice}")
@@ -182,60 +161,3 @@ def _find(path: str) -> object:
         return resolve_name(path)
     except AttributeError, ValueError:
         return None
-
-
-# This lets a type checker compare the arguments of `ctx.step` with the parameters of the step's function. Typing allows
-# no keyword after `*args: P.args`, so each number of positional arguments has an overload. No value fits the parameter
-# `_`, so a surplus argument is not mistaken for `once`.
-class StepMethod(Protocol):
-    """Runs a function as a durable step. The result is Any: it is a coroutine if the calling task is async."""
-
-    # fmt: off
-    @overload
-    def __call__(self, name: str, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Any: ...
-    @overload
-    def __call__(
-        self, name: str, function: Callable[[*Ts], object], /, *args: *Ts,
-        once: bool = ..., refused: Refused = ...,
-    ) -> Any: ...
-    @overload
-    def __call__(
-        self, name: str, function: Callable[P, object], _: Never = ..., /,
-        once: bool = ..., refused: Refused = ..., *args: P.args, **kwargs: P.kwargs,
-    ) -> Any: ...
-    @overload
-    def __call__(
-        self, name: str, function: Callable[Concatenate[A, P], object], a: Arg[A], _: Never = ..., /,
-        once: bool = ..., refused: Refused = ..., *args: P.args, **kwargs: P.kwargs,
-    ) -> Any: ...
-    @overload
-    def __call__(
-        self, name: str, function: Callable[Concatenate[A, B, P], object],
-        a: Arg[A], b: Arg[B], _: Never = ..., /,
-        once: bool = ..., refused: Refused = ..., *args: P.args, **kwargs: P.kwargs,
-    ) -> Any: ...
-    @overload
-    def __call__(
-        self, name: str, function: Callable[Concatenate[A, B, C, P], object],
-        a: Arg[A], b: Arg[B], c: Arg[C], _: Never = ..., /,
-        once: bool = ..., refused: Refused = ..., *args: P.args, **kwargs: P.kwargs,
-    ) -> Any: ...
-    @overload
-    def __call__(
-        self, name: str, function: Callable[Concatenate[A, B, C, D, P], object],
-        a: Arg[A], b: Arg[B], c: Arg[C], d: Arg[D], _: Never = ..., /,
-        once: bool = ..., refused: Refused = ..., *args: P.args, **kwargs: P.kwargs,
-    ) -> Any: ...
-
-    # With an option and five or more positional arguments, the arguments are not checked.
-    @overload
-    def __call__(  # type: ignore[overload-cannot-match]  # It matches if `function` has no parameter `once`.
-        self, name: str, function: Callable[..., object], a: object, b: object, c: object, d: object, e: object, /,
-        *args: object, once: bool, **kwargs: object,
-    ) -> Any: ...
-    # fmt: on
-
-
-def step_method(method: Callable[..., object]) -> StepMethod:
-    """Give a method the type `StepMethod`. It changes nothing at run time."""
-    return cast(StepMethod, method)

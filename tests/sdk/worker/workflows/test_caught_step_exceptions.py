@@ -36,7 +36,7 @@ class Bank:
 
 def falls_back(ctx, bank):
     try:
-        ctx.step("card", bank, "card", once=True, refused=Declined)
+        ctx.using(once=True, refused=Declined).step("card", bank, "card")
     except Declined:
         ctx.step("wallet", bank, "wallet")
         bank("plain")
@@ -279,7 +279,9 @@ def test_a_failure_that_a_step_returns_is_final(orbit):
 
     @app.task(steps=True)
     def pay(ctx):
-        method = ctx.step("card", charge, "card", once=True) or ctx.step("wallet", charge, "wallet", once=True)
+        method = ctx.using(once=True).step("card", charge, "card") or ctx.using(once=True).step(
+            "wallet", charge, "wallet"
+        )
         ctx.sleep("cool off", 60)
         return method
 
@@ -293,7 +295,7 @@ def test_a_failure_that_a_step_returns_is_final(orbit):
 
 def test_the_exception_that_leaves_a_once_step_unknown_is_logged(caplog):
     def charge(ctx, payload):
-        ctx.step("card", Bank({"card": 1}), "card", once=True)
+        ctx.using(once=True).step("card", Bank({"card": 1}), "card")
 
     run_handler(charge, {}, steps={})
 

@@ -93,7 +93,7 @@ def test_a_wrong_answer_is_logged_in_one_line(orbit, worker, caplog, function):
 
 def test_the_function_of_a_task_does_not_decide_its_open_step(orbit, worker):
     register = worker.handler("h", steps=True, reconcile=lambda ctx, order: Done())
-    register(lambda ctx, order: ctx.step("s", time_out, once=True))
+    register(lambda ctx, order: ctx.using(once=True).step("s", time_out))
     task_id = orbit.submit_task("k", SubmitTask("q", "h", 7)).task_id
 
     orbit.run_pending(worker)

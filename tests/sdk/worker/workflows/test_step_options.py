@@ -51,8 +51,11 @@ def test_using_refuses_an_option_that_would_have_no_effect(options, message):
     assert (run.outcome, message in run.error.message) == ("FAILED", True)
 
 
-@pytest.mark.parametrize("keyword", [{"atomic": True}, {"reconcile": find}, {"reconcile_after": 5}])
-@pytest.mark.parametrize("function", [dict, lambda: 1, lambda atomic=None, reconcile=None, reconcile_after=None: 1])
+@pytest.mark.parametrize(
+    "keyword",
+    [{"once": True}, {"once": False}, {"refused": ()}, {"atomic": True}, {"reconcile": find}, {"reconcile_after": 5}],
+)
+@pytest.mark.parametrize("function", [dict, lambda: 1, lambda once=0, refused=0, atomic=0, reconcile=0, **more: 1])
 def test_step_refuses_an_option_of_using_whatever_its_function_accepts(keyword, function):
     run = run_handler(lambda ctx, payload: ctx.step("s", function, **keyword), None)
 

@@ -43,7 +43,7 @@ def test_coroutines_await_their_steps() -> None:
         return amount + 1
 
     async def handler(ctx: Context, payload: Any) -> Any:
-        return await ctx.step("charge", charge, payload, once=True) + await ctx.step("plain", lambda: 1)
+        return await ctx.using(once=True).step("charge", charge, payload) + await ctx.step("plain", lambda: 1)
 
     assert run_handler(handler, 2).result == 4
 
@@ -61,7 +61,7 @@ def test_coroutines_await_their_steps() -> None:
 def test_what_an_exception_out_of_a_step_means(error: BaseException, once: bool, outcome: str, code: str) -> None:
     def handler(ctx: Context, payload: Any) -> None:
         try:
-            ctx.step("charge", raising, error, once=once, refused=(Declined,))
+            ctx.using(once=once, refused=(Declined,) if once else ()).step("charge", raising, error)
         except Declined:
             raise
         except Exception as caught:
@@ -125,7 +125,7 @@ async def charging() -> int:
 
 
 async def forgets_to_await(ctx: Context, payload: Any) -> str:
-    ctx.step("charge", charging, once=True)
+    ctx.using(once=True).step("charge", charging)
     return "charged"
 
 
@@ -142,11 +142,11 @@ def catches_everything(ctx: Context, payload: Any) -> str:
     [
         (forgets_to_await, {}, "FAILED", "NOT_AWAITED"),
         (catches_everything, {}, "FAILED", "WAIT_CAUGHT"),
-        (lambda ctx, payload: ctx.step("a", charging, once=True), {}, "FAILED", "ConfigError"),
+        (lambda ctx, payload: ctx.using(once=True).step("a", charging), {}, "FAILED", "ConfigError"),
         (lambda ctx, payload: ctx.step("signal:a", int), {}, "FAILED", "ConfigError"),
         (lambda ctx, payload: ctx.step("a", lambda: {1}), {}, "FAILED", "INVALID_RESULT"),
-        (lambda ctx, payload: ctx.step("a", lambda: {1}, once=True), {}, "UNKNOWN", "UNKNOWN"),
-        (lambda ctx, payload: ctx.step("a", lambda: ctx.sleep("b", 9), once=True), {}, "UNKNOWN", "UNKNOWN"),
+        (lambda ctx, payload: ctx.using(once=True).step("a", lambda: {1}), {}, "UNKNOWN", "UNKNOWN"),
+        (lambda ctx, payload: ctx.using(once=True).step("a", lambda: ctx.sleep("b", 9)), {}, "UNKNOWN", "UNKNOWN"),
         (lambda ctx, payload: ctx.sleep("a", 3600), {"a": 5}, "FAILED", "STEP_CHANGED"),
         (lambda ctx, payload: ctx.wait_for("a", timeout=9), {"a": {"id": 7}}, "FAILED", "STEP_CHANGED"),
         (lambda ctx, payload: ctx.gather([ctx.child("x")]), {"gather 1": ""}, "FAILED", "STEP_CHANGED"),
@@ -192,7 +192,7 @@ def test_steps_that_must_not_run_twice_take_turns() -> None:
         return open_now.pop()
 
     async def handler(ctx: Context, payload: Any) -> Any:
-        return await asyncio.gather(*(ctx.step(name, charge, name, once=True) for name in "abc"))
+        return await asyncio.gather(*(ctx.using(once=True).step(name, charge, name) for name in "abc"))
 
     assert run_handler(handler, None).result == ["a", "b", "c"]
 
@@ -203,7 +203,7 @@ def test_steps_that_must_not_run_twice_take_turns() -> None:
 def shop(worker: Worker, charged: list[Any]) -> None:
     @worker.handler("order", steps=True)
     def order(ctx: Context, payload: Any) -> Any:
-        paid = ctx.step("charge", lambda: charged.append(payload) or {"id": 7}, once=True)
+        paid = ctx.using(once=True).step("charge", lambda: charged.append(payload) or {"id": 7})
         photos = ctx.gather([ctx.child("photo", number) for number in range(3)])
         return [paid["id"], photos, ctx.wait_for("approved")]
 
@@ -241,7 +241,7 @@ def test_a_worker_dies_in_a_branch_and_time_passes_for_each_sleep() -> None:
 
     @worker.handler("order", steps=True)
     async def order(ctx: Context, payload: Any) -> Any:
-        charges = await asyncio.gather(*(ctx.step(name, lambda: 1, once=True) for name in "ab"))
+        charges = await asyncio.gather(*(ctx.using(once=True).step(name, lambda: 1) for name in "ab"))
         for hour in range(2):
             await ctx.sleep(f"hour {hour}", 3600)
         return charges

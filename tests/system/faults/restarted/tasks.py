@@ -38,7 +38,7 @@ def short(number):
 def workflow(context, number):
     """Lasts longer than a drain, so it has to move to another copy."""
     for work in work_of("workflow", number):
-        context.step(f"step-{work.step}", _step, *work, once=True)
+        context.using(once=True).step(f"step-{work.step}", _step, *work)
 
 
 def _step(kind, number, step):

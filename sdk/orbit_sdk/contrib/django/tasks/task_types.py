@@ -16,6 +16,7 @@ from orbit_sdk.contrib.django.defining.context import OrbitTaskContext
 from orbit_sdk.contrib.django.defining.task import OrbitTask
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult
 from orbit_sdk.tasks.calls import Calls
+from orbit_sdk.worker.handling.async_types import AsyncContext
 from orbit_sdk.worker.handling.context import Context
 
 P = ParamSpec("P")  # the parameters of a task's function, without the context
@@ -94,6 +95,10 @@ class TaskContext(Context, OrbitTaskContext):
 
     @property
     def task_result(self) -> TaskResult[Any]: ...
+
+
+class AsyncTaskContext(AsyncContext, TaskContext):
+    """The first argument of an `async def` task with `takes_context=True`, whose steps and waits must be awaited."""
 
 
 class Decorator(Protocol):

@@ -113,14 +113,14 @@ def pack(context, item):
 
 def fulfil(context, order):
     assert isinstance(context, compat.TaskContext)
-    payment = context.step("charge", charge, order, once=True)
+    payment = context.using(once=True).step("charge", charge, order)
     labels = context.gather([context.child(defined["label"], args=(1,)), context.child(pack, args=(2,))])
     context.progress(50, "packed")
     return [payment, labels, context.wait_for("approved", timeout=timedelta(days=2))]
 
 
 async def afulfil(context, order):
-    payment = await context.step("charge", charge, order, once=True)
+    payment = await context.using(once=True).step("charge", charge, order)
     labels = await context.gather([context.child(defined["label"], args=(1,)), context.child(pack, args=(2,))])
     await context.sleep("short", 0)
     return [payment, labels, await context.wait_for("approved", timeout=timedelta(days=2))]
@@ -143,7 +143,7 @@ def test_a_task_charges_once_runs_children_and_waits_for_a_signal(either, functi
 
 async def charge_in_a_task_group(context, order):
     async def branch():
-        await context.step("charge", charge, order, once=True)
+        await context.using(once=True).step("charge", charge, order)
 
     async with asyncio.TaskGroup() as group:
         group.create_task(branch())

@@ -32,7 +32,7 @@ def throw(ending: str = "error") -> None:
 def end(ctx, ending):
     if ending in ERRORS:
         throw(ending)
-    return ctx.sleep("nap", 60) if ending == "wait" else ctx.step("step", throw, once=ending == "once")
+    return ctx.sleep("nap", 60) if ending == "wait" else ctx.using(once=ending == "once").step("step", throw)
 
 
 def plain(context, ending):

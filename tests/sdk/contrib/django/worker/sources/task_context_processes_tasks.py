@@ -24,7 +24,7 @@ def print_label(item):
 
 @task(takes_context=True, steps=True)
 def fulfil(context, order):
-    payment = context.step("charge", charge, order, once=True)
+    payment = context.using(once=True).step("charge", charge, order)
     approval = context.wait_for("approved", timeout=timedelta(days=2))
     label = print_label.using(queue_name="labels")
     return [payment, approval, context.gather([context.child(label, args=(item,)) for item in range(3)])]

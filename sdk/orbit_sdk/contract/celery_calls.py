@@ -6,7 +6,7 @@ is never decoded, because it may be a pickle.
 
 import json
 from collections import UserList
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 VERSION = "celery"  # of the handler of every Celery task
@@ -14,7 +14,8 @@ REPRS = ("argsrepr", "kwargsrepr")
 # The admin sites look for these texts in SQL, so that a search cannot match hidden arguments. Every Celery payload has
 # the first, and one that hides nothing has the second too.
 MESSAGE_MARK, SHOWN_MARK = '"celery":{"reference":"', '"hidden":false,"headers":{'
-_CONTAINERS = (dict, list, tuple, set, frozenset, UserList)
+_OBJECTS = (dict, frozendict)
+_CONTAINERS = (*_OBJECTS, list, tuple, set, frozenset, UserList)
 _SCALARS = frozenset({str, int, float, bool, type(None)})
 
 
@@ -79,14 +80,18 @@ def has_hiding_signature(value: object) -> bool:
     return any(map(is_hiding, signatures_in(value)))
 
 
-def is_hiding(signature: dict[str, Any]) -> bool:
+def is_hiding(signature: Mapping[str, Any]) -> bool:
     return any(signature["options"].get(name) is not None for name in REPRS)
 
 
-def signatures_in(value: object) -> Iterator[dict[str, Any]]:
+def signatures_in(value: object) -> Iterator[Mapping[str, Any]]:
     """Yield the calls that a message carries for later: its chain, chord and callbacks, or signatures as arguments."""
     for part in _containers_in([value]):
-        if isinstance(part, dict) and isinstance(part.get("task"), str) and isinstance(part.get("options"), dict):
+        if (
+            isinstance(part, _OBJECTS)
+            and isinstance(part.get("task"), str)
+            and isinstance(part.get("options"), _OBJECTS)
+        ):
             yield part
 
 
@@ -104,4 +109,6 @@ def _containers_in(outermost: Iterable[object]) -> Iterator[Iterable[object]]:
 
 
 def _parts_of(container: Iterable[object]) -> Iterable[object]:
+    if isinstance(container, frozendict):
+        container = dict(container)
     return [*dict.keys(container), *dict.values(container)] if isinstance(container, dict) else container

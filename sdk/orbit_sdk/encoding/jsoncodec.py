@@ -200,7 +200,7 @@ def canonical(value: Any) -> bytes:
 
 
 def _sorted(value: Any) -> Any:
-    if isinstance(value, dict):
+    if isinstance(value, dict | frozendict):
         return {name: _sorted(value[name]) for name in sorted(value)}
     return [_sorted(item) for item in value] if isinstance(value, list | tuple) else value
 
@@ -228,7 +228,7 @@ def is_plain(value: Any, level: int = 1) -> bool:
 
 
 def _write(value: Any, level: int) -> str:
-    """The slow path, for subclasses, Decimal, Literal and huge integers. It also refuses what is not JSON."""
+    """The slow path, for subclasses, frozendict, Decimal, Literal and huge integers. It refuses what is not JSON."""
     if isinstance(value, Literal):
         return str.__str__(value)
     if value is None or isinstance(value, str | bool):
@@ -241,11 +241,11 @@ def _write(value: Any, level: int) -> str:
         return value.as_json_text()
     if isinstance(value, Decimal):
         return Decimal.__str__(value) if value.is_finite() else _refuse(value)
-    if not isinstance(value, dict | list | tuple):
+    if not isinstance(value, dict | frozendict | list | tuple):
         raise InvalidJson(f"a value of type {type(value).__name__} cannot be written as JSON")
     if level > DEPTH_MAX:
         raise InvalidJson(f"has more than {DEPTH_MAX} levels")
-    if isinstance(value, dict):
+    if isinstance(value, dict | frozendict):
         return "{" + ",".join(f"{_key(key)}:{_write(item, level + 1)}" for key, item in value.items()) + "}"
     return "[" + ",".join(_write(item, level + 1) for item in value) + "]"
 
@@ -260,7 +260,7 @@ def invalid_value_path(value: Any) -> str:
     """Return the path of the first value that `encode` rejects, or "" for the root."""
     place = ""
     for _ in range(DEPTH_MAX):
-        if isinstance(value, dict):
+        if isinstance(value, dict | frozendict):
             members = [(f".{key}" if place else str(key), item) for key, item in value.items()]
         elif isinstance(value, list | tuple):
             members = [(f"[{index}]", item) for index, item in enumerate(value)]

@@ -14,7 +14,7 @@ from decimal import Decimal
 from enum import StrEnum
 from functools import cache, partial
 from itertools import cycle, repeat
-from types import NoneType, UnionType
+from types import GenericAlias, NoneType, UnionType
 from typing import Annotated, Any
 
 from orbit_sdk.encoding.text_forms import parse_instant
@@ -90,6 +90,8 @@ def reader_of(annotation: Any) -> Reader:
         if item_reader is _unchanged:
             return _members
         return partial(_mapping, item_reader)
+    if origin is frozendict:
+        return partial(_frozendict, reader_of(GenericAlias(dict, arguments)))
     if origin in (typing.Union, UnionType):
         options = [reader_of(argument) for argument in arguments if argument is not NoneType]
         nullable = NoneType in arguments
@@ -151,6 +153,7 @@ _PLAIN: Mapping[Any, Reader] = {
     list: _array,
     tuple: lambda value: tuple(_array(value)),
     dict: _members,
+    frozendict: lambda value: frozendict(_members(value)),
 }
 
 
@@ -186,6 +189,10 @@ def _tuple(readers: list[Reader], any_length: bool, value: Any) -> tuple[Any, ..
 
 def _mapping(item_reader: Reader, value: Any) -> dict[str, Any]:
     return _values(_members(value), lambda name: item_reader)
+
+
+def _frozendict(dict_reader: Reader, value: Any) -> frozendict[str, Any]:
+    return frozendict(dict_reader(value))
 
 
 def _values(members: Mapping[str, Any], reader_for: Callable[[str], Reader]) -> dict[str, Any]:

@@ -13,13 +13,14 @@ from collections import abc
 from collections.abc import Mapping, Sequence
 from enum import Enum
 from functools import lru_cache
-from types import NoneType, UnionType
+from types import GenericAlias, NoneType, UnionType
 from typing import Any
 
+from orbit_sdk.encoding import pydantic_models
 from orbit_sdk.encoding.signatures import class_annotations
 from orbit_sdk.encoding.text_forms import PARSERS, TEXT_TYPES, text_form
 from orbit_sdk.encoding.typed_json import TypeMismatch, read
-from orbit_sdk.encoding.values import resolved
+from orbit_sdk.encoding.values import resolved, restored
 
 # Annotations can use these names even if their module lacks them, because linters move the imports under TYPE_CHECKING.
 STANDARD_NAMES: Mapping[str, object] = {
@@ -66,6 +67,10 @@ def _instance(value: Any, kind: Any, arguments: Sequence[Any], place: str) -> An
         return _scalar(value, kind, place)
     if dataclasses.is_dataclass(kind) or typing.is_typeddict(kind):
         return _object(read(dict, value, place), kind, place)
+    if pydantic_models.is_model_class(kind):
+        return _model(value, kind, place)
+    if kind is frozendict:
+        return _frozendict(value, arguments, place)
     if kind in (dict, abc.Mapping, abc.MutableMapping):
         key_type, item_type = arguments if len(arguments) == 2 else (Any, Any)
         members = read(dict, value, place).items()
@@ -74,6 +79,25 @@ def _instance(value: Any, kind: Any, arguments: Sequence[Any], place: str) -> An
         items = value if isinstance(value, tuple) else read(list, value, place)
         return _sequence(items, kind, arguments, place)
     return value
+
+
+def _model(value: Any, kind: Any, place: str) -> Any:
+    try:
+        return pydantic_models.validated(kind, value)
+    except Exception as error:  # Its own validators can raise anything.
+        raise TypeMismatch(f"is not a valid {kind.__name__}: {error}", place) from error
+
+
+def _frozendict(value: Any, arguments: Sequence[Any], place: str) -> Any:
+    members = _instance(value, dict, arguments, place)
+    # Plain JSON keeps its numbers. If 1 became 1.0 for a float, a call would have other keys than it had in 2.0.0.
+    return restored(value, GenericAlias(frozendict, arguments)) if _is_json(members) else frozendict(members)
+
+
+def _is_json(value: object) -> bool:
+    if isinstance(value, Mapping):
+        return all(isinstance(key, str) and _is_json(item) for key, item in value.items())
+    return all(map(_is_json, value)) if isinstance(value, list | tuple) else isinstance(value, _JSON_TYPES)
 
 
 def _scalar(value: Any, kind: Any, place: str) -> Any:
@@ -116,8 +140,18 @@ def _union(value: Any, options: Sequence[Any], place: str) -> Any:
             reasons.append(str(error))
     if not candidates:
         raise TypeMismatch("; or ".join(reasons))
-    converted = (candidate for candidate in candidates if candidate != value)
-    return next(converted, candidates[0])
+    converted = [candidate for candidate in candidates if candidate != value]
+    if len(converted) > 1:
+        # A model ignores unknown members, so it can also accept the JSON of another model.
+        return next((candidate for candidate in converted if not _differs_from(value, candidate)), converted[0])
+    return (converted or candidates)[0]
+
+
+def _differs_from(form: Any, candidate: Any) -> bool:
+    """Whether the candidate is a model, or a list of them, that has another JSON form."""
+    if isinstance(candidate, list | tuple) and isinstance(form, list):
+        return any(map(_differs_from, form, candidate, strict=False))
+    return pydantic_models.is_model(candidate) and pydantic_models.dumped(candidate) != form
 
 
 def _sequence(items: Sequence[Any], kind: Any, arguments: Sequence[Any], place: str) -> Any:

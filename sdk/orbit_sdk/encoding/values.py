@@ -1,6 +1,6 @@
 """Keeps the Python types of App arguments, App results and step results, which are sent as plain JSON.
 
-Decimals are marked. Tuples and enum members cannot be, so they are restored from annotations.
+Decimals are marked. Tuples, frozendicts and enum members cannot be, so they are restored from annotations.
 """
 
 import inspect
@@ -8,7 +8,7 @@ import typing
 from collections.abc import Callable, Mapping, Sequence
 from decimal import Decimal
 from enum import Enum
-from types import NoneType, UnionType
+from types import GenericAlias, NoneType, UnionType
 from typing import Any
 
 from orbit_sdk.encoding.jsoncodec import DEPTH_MAX, MarkedDecimal
@@ -28,10 +28,10 @@ def _with_decimals(value: Any, kind: type[Decimal], levels_left: int, parents: t
     if isinstance(value, Decimal):
         return kind(value)
     # A value that is circular or too deep is left as it is, for the encoder to refuse.
-    if not isinstance(value, dict | list | tuple) or not levels_left or id(value) in parents:
+    if not isinstance(value, dict | frozendict | list | tuple) or not levels_left or id(value) in parents:
         return value
     parents = (*parents, id(value))
-    if isinstance(value, dict):
+    if isinstance(value, dict | frozendict):
         return {key: _with_decimals(item, kind, levels_left - 1, parents) for key, item in value.items()}
     items = [_with_decimals(item, kind, levels_left - 1, parents) for item in value]
     return tuple(items) if isinstance(value, tuple) else items
@@ -57,7 +57,7 @@ def resolved(annotation: Any, namespace: dict[str, Any]) -> Any:
 
 
 def restored(value: Any, annotation: Any) -> Any:
-    """Restore the tuples and enum members that `annotation` names. If it does not apply, return the same object."""
+    """Restore the tuples, frozendicts and enum members that `annotation` names, or return the same object."""
     try:
         annotation = getattr(annotation, "__value__", annotation)  # an alias made by the `type` statement
     except NameError:  # The alias names what is imported for type checkers only.
@@ -76,7 +76,9 @@ def restored(value: Any, annotation: Any) -> Any:
     if isinstance(value, list) and issubclass(kind, Sequence) and len(arguments) == 1:
         return [restored(item, arguments[0]) for item in value]
     if isinstance(value, dict) and typing.is_typeddict(kind):
-        return {key: restored(item, _member_annotation(kind, key)) for key, item in value.items()}
+        return {key: restored(item, member_annotation(kind, key)) for key, item in value.items()}
+    if isinstance(value, dict) and kind is frozendict:
+        return frozendict(restored(value, GenericAlias(dict, arguments)))
     if isinstance(value, dict) and issubclass(kind, Mapping) and len(arguments) == 2:
         return {restored(key, arguments[0]): restored(item, arguments[1]) for key, item in value.items()}
     return value
@@ -97,7 +99,7 @@ def _restored_tuple(items: list[Any], kind: Any, arguments: Sequence[Any]) -> An
         if len(items) != len(kind._fields):
             return items
         return kind._make(
-            restored(item, _member_annotation(kind, name)) for item, name in zip(items, kind._fields, strict=True)
+            restored(item, member_annotation(kind, name)) for item, name in zip(items, kind._fields, strict=True)
         )
     if ... in arguments:
         arguments = [arguments[0]] * len(items)
@@ -106,6 +108,6 @@ def _restored_tuple(items: list[Any], kind: Any, arguments: Sequence[Any]) -> An
     return tuple(map(restored, items, arguments, strict=False))
 
 
-def _member_annotation(kind: type, name: str) -> Any:
+def member_annotation(kind: type, name: str) -> Any:
     namespace = getattr(inspect.getmodule(kind), "__dict__", {})
     return resolved(class_annotations(kind).get(name, Any), namespace)

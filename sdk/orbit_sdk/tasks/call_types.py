@@ -1,8 +1,9 @@
 """Stores a task's arguments and result as JSON, and restores them from its function's annotations.
 
 A value that had to be converted, such as a UUID, is *wrapped* in a marker, and is converted back. A payload
-lists its converted arguments in `typed` instead. Tuples, and enum members that are strings or integers, are valid JSON
-and stay unwrapped. App tasks restore both, and Django tasks only the *choices*: members that print like their values.
+lists its converted arguments in `typed` instead. Tuples, frozendicts, and enum members that are strings or integers,
+are valid JSON and stay unwrapped. App tasks restore all three. Django tasks restore only frozendicts and the *choices*:
+members that print like their values.
 
 `name` is a parameter's name or "return", and `place` is the value's path in errors.
 """
@@ -14,6 +15,7 @@ from functools import cached_property
 from inspect import Parameter
 from typing import Any
 
+from orbit_sdk.encoding.frozendicts import names_a_frozendict, with_frozendicts
 from orbit_sdk.encoding.signatures import signature_of
 from orbit_sdk.encoding.typed_json import TypeMismatch
 from orbit_sdk.encoding.typed_marks import Arguments, is_wrapped, payload_of, unwrapped, wrapped_arguments
@@ -61,14 +63,14 @@ class CallTypes:
         return self.each(self._readable, *wrapped_arguments(args, kwargs, typed))
 
     def with_tuples_and_enums(self, value: Any, name: str, _place: str = "") -> Any:
-        """Restore the tuples and enum members that the annotation declares. `_place` lets `each` apply this."""
+        """Restore the annotated tuples, frozendicts and enum members. `_place` lets `each` apply this."""
         return restored(value, self._annotations.get(name))
 
-    def with_choices(self, value: Any, name: str) -> Any:
-        """Restore only the choices, as Django tasks do."""
-        if name not in self._names_with_enums:
-            return value
-        return _take_enum_members(value, self.with_tuples_and_enums(value, name))
+    def with_choices_and_frozendicts(self, value: Any, name: str) -> Any:
+        """Restore only these, as Django tasks do."""
+        if name in self._names_with_enums:
+            value = _take_enum_members(value, self.with_tuples_and_enums(value, name))
+        return with_frozendicts(value, self._annotations[name]) if name in self._names_with_frozendicts else value
 
     def stored_result(self, value: Any, *, decimals_are_json: bool = True) -> Any:
         """Return the result as JSON, wrapped if it had to be converted. Raises Fail."""
@@ -91,7 +93,7 @@ class CallTypes:
         """Reverse `stored_result`. A result stays JSON if the annotation no longer fits it."""
         if is_wrapped(value):
             return self._readable(value, "return", "result")
-        return self.with_choices(value, "return")
+        return self.with_choices_and_frozendicts(value, "return")
 
     def each(self, change: Callable[[Any, str, str], Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
         """Apply `change(value, name, place)`. Arguments stay positional or named, as a decorator may rely on that."""
@@ -111,6 +113,10 @@ class CallTypes:
     @cached_property
     def _names_with_enums(self) -> set[str]:
         return {name for name, annotation in self._annotations.items() if _names_an_enum(annotation)}
+
+    @cached_property
+    def _names_with_frozendicts(self) -> set[str]:
+        return {name for name, annotation in self._annotations.items() if names_a_frozendict(annotation)}
 
     def _stored(self, value: Any, name: str, place: str, decimals_are_json: bool) -> Any:
         """Return the value's JSON form. Raise InvalidRequest if its annotation could not convert it back."""

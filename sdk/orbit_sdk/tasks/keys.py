@@ -13,6 +13,7 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from orbit_sdk.contract.limits import TAGS_MAX
+from orbit_sdk.encoding.frozendicts import has_frozendict
 from orbit_sdk.encoding.jsoncodec import InvalidJson, canonical, encode, invalid_value_path
 from orbit_sdk.encoding.names import checked_name, string_or_function
 from orbit_sdk.encoding.signatures import signature_of
@@ -129,7 +130,8 @@ def _is_default(value: object, default: object) -> bool:
         encode(default)
     except InvalidJson:  # The default is not JSON, so it cannot equal an argument that is.
         return False
-    return canonical(value) == canonical(default)
+    # Release 2.0.0 could not compare a default that has a frozendict, so an equal argument is part of its keys.
+    return not has_frozendict(default) and canonical(value) == canonical(default)
 
 
 def _digest(arguments: object) -> str:

@@ -3,10 +3,14 @@
 Only a value that is not JSON, such as a dataclass, is converted. It is recorded as `{"$orbit.value": …}`.
 """
 
+import inspect
 from collections.abc import Callable
 from functools import partial
+from types import FunctionType
 from typing import Any
+from weakref import WeakKeyDictionary
 
+from orbit_sdk.encoding.frozendicts import names_a_frozendict, with_frozendicts
 from orbit_sdk.encoding.typed_json import TypeMismatch
 from orbit_sdk.encoding.typed_marks import is_wrapped, unwrapped
 from orbit_sdk.encoding.typed_reading import STANDARD_NAMES, from_json
@@ -18,6 +22,7 @@ from orbit_sdk.worker.workflows.journal import STEP_CHANGED
 
 # A task's result has the mark "$orbit.typed". Steps use another, so that they can return such a result unchanged.
 _MARK = "$orbit.value"
+_frozendict_annotations: WeakKeyDictionary[FunctionType, object] = WeakKeyDictionary()
 
 
 class StepValues:
@@ -37,7 +42,8 @@ class StepValues:
 
     def restore(self, recorded: Any) -> object:
         if not _is_converted(recorded):
-            return recorded
+            annotation = _annotation_with_frozendict(self._function) if isinstance(recorded, dict | list) else None
+            return recorded if annotation is None else with_frozendicts(recorded, annotation)
         try:
             return from_json(recorded[_MARK], _return_annotation(self._function), "result")
         except TypeMismatch as error:
@@ -59,6 +65,22 @@ def invalid_result(step: str, reason: object) -> Fail:
 
 def _is_converted(recorded: object) -> bool:
     return isinstance(recorded, dict) and recorded.keys() == {_MARK}
+
+
+def _annotation_with_frozendict(function: Callable[..., object]) -> object:
+    """Return the function's return annotation if it names a frozendict, or else None.
+
+    Every resume asks this for every step, so the answer is kept.
+    """
+    while isinstance(function, partial):
+        function = function.func
+    function = inspect.unwrap(getattr(function, "__func__", function))
+    if not isinstance(function, FunctionType) or function.__name__ == "<lambda>":
+        return function if function is frozendict else None
+    if function not in _frozendict_annotations:
+        annotation = _return_annotation(function)
+        _frozendict_annotations[function] = annotation if names_a_frozendict(annotation) else None
+    return _frozendict_annotations[function]
 
 
 def _return_annotation(function: Callable[..., object]) -> object:

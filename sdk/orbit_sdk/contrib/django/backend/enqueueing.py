@@ -17,6 +17,8 @@ from orbit_sdk.contrib.django.results import building
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_result
 from orbit_sdk.contrib.django.sharing.destinations import SendsToOrbit
 from orbit_sdk.encoding.names import reference_of
+from orbit_sdk.encoding.typed_writing import with_stable_repr
+from orbit_sdk.models import workflow_calls
 from orbit_sdk.models.tasks import Accepted
 from orbit_sdk.tasks.calls import Calls, Definition, Outgoing, Scope, for_each_call, submit_call, submit_calls
 from orbit_sdk.tasks.options import TaskOptions
@@ -78,9 +80,10 @@ class _Calls:
         result = building.result_of_call(task, "", as_given, self._backend.alias)
         args, kwargs = result.args, result.kwargs
         submissions.check_arguments(task, self._backend, args, kwargs)
-        # The first two arguments are for the task's key function. The third is the call's content, from which a
-        # workflow may derive the key.
-        key, is_new = self._builder.key(args, kwargs, (args, kwargs), for_outbox=self._uses_outbox)
+        content = (args, kwargs)  # A workflow may derive the key from it.
+        if as_given.typed and workflow_calls.is_in_workflow():
+            content = with_stable_repr(content, (as_given.args, as_given.kwargs))
+        key, is_new = self._builder.key(args, kwargs, content, for_outbox=self._uses_outbox)
         reference = reference_of(key) if self._uses_outbox else None
         call = Call(args, kwargs, task.priority, reference)
         # `typed` lists the arguments that are not plain JSON. Only a call that has some must be encoded again.

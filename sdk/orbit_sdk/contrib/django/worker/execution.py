@@ -224,8 +224,7 @@ def _copied_arguments(result: OrbitTaskResult) -> Arguments:
     call_types = types_of(result.task)
 
     def copy_argument(value: Any, parameter_name: str, _place: str) -> Any:
-        # `with_choices` restores the members of enums, if the parameter's annotation has any.
-        return call_types.with_choices(_copy(value), parameter_name)
+        return call_types.with_choices_and_frozendicts(_copy(value), parameter_name)
 
     return call_types.each(copy_argument, result.args, result.kwargs)
 

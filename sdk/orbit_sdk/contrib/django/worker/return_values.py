@@ -48,11 +48,12 @@ class DjangoStepValues(StepValues):
     def _with_results(self, value: Any) -> object:
         if type(value) in (list, tuple):
             return type(value)(map(self._with_results, value))
-        if not isinstance(value, dict):
+        if not isinstance(value, dict | frozendict):
             return value
         if value.keys() == {_MARK}:
             return _unreadable.get(value[_MARK]["id"]) or self._result(value[_MARK])
-        return {key: self._with_results(item) for key, item in value.items()}
+        members = {key: self._with_results(item) for key, item in value.items()}
+        return frozendict(members) if isinstance(value, frozendict) else members
 
     def _result(self, reference: Mapping[str, str]) -> compat.TaskResult:
         """Build the result without reading its task, which may have been pruned."""

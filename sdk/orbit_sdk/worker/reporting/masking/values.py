@@ -50,8 +50,9 @@ class Mask:
         if id(value) in within:
             return MASK
         within = (*within, id(value))
-        if isinstance(value, dict):
-            return {self.in_data(name): self.in_data(item, within) for name, item in value.items()}
+        if isinstance(value, dict | frozendict):
+            members = {self.in_data(name): self.in_data(item, within) for name, item in value.items()}
+            return members if isinstance(value, dict) else frozendict(members)
         if isinstance(value, list) or type(value) is tuple:
             items = [self.in_data(item, within) for item in value]
             return items if isinstance(value, list) else tuple(items)
@@ -96,7 +97,9 @@ def values_in(value: object, within: tuple[int, ...] = ()) -> Iterator[str]:
     # Celery's arguments can be any objects, and can contain themselves.
     if id(value) in within or isinstance(value, bool | None):
         return
-    if isinstance(value, dict):
+    if isinstance(value, frozendict):
+        yield from values_in(dict(value), (*within, id(value)))
+    elif isinstance(value, dict):
         yield from (key for key in map(text_of, dict.keys(value)) if not _FIELD_NAME.fullmatch(key))
         yield from values_in(list(value.values()), (*within, id(value)))
     elif isinstance(value, list | tuple | set | frozenset):

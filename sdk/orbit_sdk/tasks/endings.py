@@ -18,8 +18,8 @@ from orbit_sdk.encoding.names import Id, Revision, reference_of
 from orbit_sdk.encoding.typed_json import Model
 from orbit_sdk.encoding.wire import Answer, post, without_none
 from orbit_sdk.errors import (
+    ApplicationFull,
     ConfigError,
-    Exhausted,
     IdempotencyConflict,
     InvalidRequest,
     NotFound,
@@ -27,6 +27,8 @@ from orbit_sdk.errors import (
     OutcomeUnknown,
     PayloadTooLarge,
     PermissionDenied,
+    QueueFull,
+    RateLimited,
     Unauthenticated,
     Unavailable,
 )
@@ -42,7 +44,7 @@ _log = logging.getLogger("orbit_sdk.settled")
 CHECK_SECONDS = 3.0
 LONGEST_DELAY_SECONDS = 300.0
 # These errors are temporary or affect every ending, so `Postponed` raises them instead of postponing one task.
-_GENERAL_ERRORS = (OutcomeUnknown, Unavailable, Unauthenticated, Exhausted)
+_GENERAL_ERRORS = (OutcomeUnknown, Unavailable, Unauthenticated, RateLimited)
 _KINDS = {ON_FAILURE: EndingKind.FAILURE, ON_SETTLED: EndingKind.SETTLEMENT}
 
 
@@ -95,20 +97,52 @@ class Watcher:
         self._follow = follow
         self._postponed = Postponed(check_health)
         self._left: set[Ending] = set()  # the endings for which `follow` returned False
+        # The handlers whose follow-up task has found no room in this round. Their endings wait in Orbit, in order.
+        self._without_room: set[str] = set()
+        self._reported_without_room: set[str] = set()
 
     def run_once(self) -> int:
-        """Follow up and confirm one page of endings. Return its length, or 0 if none was new."""
+        """Follow up and confirm a page of endings. Return its length, or 0 if none was new or found room."""
+        self._without_room.clear()
         # A retry does not confirm its ending. Once it succeeds, the ending counts as new again, so the code below
         # repeats the follow-up, which has no further effect, and confirms it.
         self._postponed.retry_due()
+        count = 0
+        while True:
+            skipped_count = len(self._without_room)
+            count += self._follow_page()
+            # Endings without room may have filled the page, so the next one is read without them.
+            if len(self._without_room) == skipped_count:
+                return count
+
+    def _follow_page(self) -> int:
         page = self._unconfirmed()
         # A full page of postponed or left endings would hide the newer ones behind it.
         while len(page) == ENDINGS_MAX and not any(map(self._is_new, page)):
             page = self._unconfirmed(after=page[-1].ending_id)
         new = [ending for ending in page if self._is_new(ending)]
-        handled = [ending for ending in new if self._postponed.attempt(self._name(ending), partial(self._try, ending))]
-        confirm(self._client, [ending for ending in handled if ending not in self._left])
-        return len(page) if new else 0
+        followed = [ending for ending in new if self._attempt(ending)]
+        confirm(self._client, followed)
+        has_progressed = bool(followed) or any(ending.handler not in self._without_room for ending in new)
+        return len(page) if has_progressed else 0
+
+    def _attempt(self, ending: Ending) -> bool:
+        """Return whether the ending can be confirmed."""
+        if ending.handler in self._without_room:
+            return False
+        has_tried = self._postponed.attempt(self._name(ending), partial(self._try_if_room, ending))
+        return has_tried and ending.handler not in self._without_room and ending not in self._left
+
+    def _try_if_room(self, ending: Ending) -> None:
+        try:
+            self._try(ending)
+        except (QueueFull, ApplicationFull) as error:
+            self._without_room.add(ending.handler)
+            if ending.handler not in self._reported_without_room:
+                self._reported_without_room.add(ending.handler)
+                _log.warning("The %s tasks of %s wait for room: %s", self._option, ending.handler, error)
+        else:
+            self._reported_without_room.discard(ending.handler)
 
     def start(self) -> None:
         """Ask once, because Orbit records failures only from the first request on."""
@@ -119,7 +153,7 @@ class Watcher:
             raise ConfigError(f"{self._option} {needs}: {error}") from None
 
     def _unconfirmed(self, after: str | None = None) -> list[Ending]:
-        names = sorted(self._handlers())
+        names = sorted(set(self._handlers()) - self._without_room)
         endings = []
         for first in range(0, len(names), HANDLERS_MAX):
             endings += watch(

@@ -2,9 +2,10 @@
 
 import pytest
 from django.db import DataError, ProgrammingError
+from django.db.models import F
 from django.test import override_settings
 
-from orbit_sdk import App, PermissionDenied, Unknown
+from orbit_sdk import App, Config, PermissionDenied, QueueConfig, SubmitTask, Unknown
 from orbit_sdk.app.follow_ups import AppFollowUps
 from orbit_sdk.contract.limits import ENDINGS_MAX
 from orbit_sdk.contrib.django import task
@@ -158,3 +159,62 @@ def test_an_app_passes_a_follower_that_it_may_not_submit(orbit, monkeypatch, wor
     (AppFollowUps(app, orbit) if worker_is_new else worker).run_once()
     orbit.run_pending(app.handlers)
     assert CALLS == ["second", "first"]
+
+
+def fill(orbit, name):
+    """Return a task that takes all the room in a new queue."""
+    queue = orbit.create_queue(name, max_unfinished=1)
+    request = SubmitTask(queue=queue.queue_id, handler="filler", payload=None)
+    return orbit.get_task(orbit.submit_task("filler", request).task_id)
+
+
+@pytest.mark.parametrize("count", [1, ENDINGS_MAX + 1])
+@pytest.mark.parametrize("option", ["on_failure", "on_settled"])
+def test_an_apps_follow_up_tasks_pass_those_of_a_full_queue(orbit, caplog, option, count):
+    filler = fill(orbit, "mail")
+    app, cause = App(Config(queues={"default": QueueConfig(), "mail": QueueConfig()})), lose
+    if option == "on_failure":
+        cause = fail
+    notify = app.task(name="notify", queue="mail")(record)
+    send = app.task(name="send", **{option: notify})(cause)
+    charge = app.task(name="charge", **{option: app.task(name="refund")(record)})(cause)
+    worker = AppFollowUps(app, orbit)
+    worker.watch()
+    handles = [*map(send.delay, range(count)), charge.delay("refund")]
+    orbit.run_pending(app.handlers)
+    if option == "on_settled":
+        settle(orbit, handles)
+
+    worker.catch_up()
+    worker.catch_up()
+    orbit.run_pending(app.handlers)
+    assert CALLS == ["refund"]
+    assert caplog.text.count("tasks of send wait for room") == 1
+
+    orbit.cancel_task(filler.task_id, filler.revision)
+    orbit.run_pending(app)
+    assert ["refund", *range(count)] == CALLS
+
+
+def test_django_follow_up_tasks_pass_those_of_a_full_queue(orbit):
+    filler = fill(orbit, "email")
+    send = task(on_failure=task(queue_name="email")(notify))(fail)
+    charge = task(on_failure=task(record))(decline)
+    send.enqueue("mail")
+    charge.enqueue("refund")
+
+    orbit.run_pending()
+    assert CALLS == ["refund"]
+
+    orbit.cancel_task(filler.task_id, filler.revision)
+    OutboxEntry.objects.update(next_attempt_at=F("created_at"))
+    orbit.run_pending()
+    assert CALLS == ["refund", "mail"]
+
+
+def decline(job):
+    raise ValueError
+
+
+def notify(job):
+    CALLS.append(job)

@@ -7,10 +7,10 @@ scanner's recursion.
 
 import json
 import re
-from array import array
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from itertools import accumulate
+from itertools import chain, compress, islice
+from operator import eq, itemgetter, ne
 from typing import Any, Final, NoReturn
 
 from tasks_app.contract.declarations import Fault, Message, quote_key, value_faults
@@ -18,22 +18,18 @@ from tasks_app.contract.declarations import child_path as child_path
 from tasks_app.contract.decoding import Malformed, decode
 from tasks_app.errors import Detail, InvalidArgument, PayloadTooLarge
 from tasks_app.limits import JSON_DEPTH_MAX
+from tasks_app.wire.json_outline import Outline, is_too_deep
 
 # A number is stored as its text after this marker, which needs no object per number. No string can begin with the
 # marker, because lone surrogates are rejected.
 _NUMBER_MARK: Final = "\ud800"
 
-_BRACKET_STEPS = bytes.maketrans(b"[{]}", bytes([1, 1, 255, 255]))  # 255 is -1 in a signed byte
-_NOT_BRACKETS = bytes(set(range(256)) - set(b"[{]}"))
 _NOT_WHITE_SPACE = re.compile(r"[^ \t\n\r]")
 _SURROGATE_PAIR = re.compile(r"\\u[dD][89abAB][0-9a-fA-F]{2}\\u[dD][c-fC-F][0-9a-fA-F]{2}")
 _SURROGATE = re.compile(r"\\u[dD][89a-fA-F]")
 _UNSTORABLE = re.compile("[\0\ud800-\udfff]")
-_STRUCTURE = re.compile(r'"(?:[^"\\]++|\\.)*+"?|[\[\]{},]', re.DOTALL)  # a string, a bracket or a comma
 _PLAIN_KEY_AND_COLON = re.compile(r'"([A-Za-z0-9_]{1,64})"[ \t\n\r]*:[ \t\n\r]*', re.ASCII)
 _EAGER_ROOT_MEMBERS_MAX = 64  # A root object with more members gets its nodes only on demand. See `_read`.
-_PATH_LEVELS_MAX = 6  # depth limit of an error's path; a deeper error is reported at its ancestor
-_PATH_CHILDREN_MAX = 5000  # Likewise for an error in a later child, because each costs a separate scan.
 
 _KINDS = {'"': "string", "{": "object", "[": "array", "t": "boolean", "f": "boolean", "n": "null"}
 
@@ -42,14 +38,17 @@ class _Fault(ValueError):
     """Raised by the scanner's hooks: a duplicate key, `NaN` or `Infinity`."""
 
 
+class _DuplicateKey(_Fault):
+    def __init__(self, key: str) -> None:
+        super().__init__(f"the key {quote_key(key)} occurs twice in one object")
+
+
 def _object_of(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     members = dict(pairs)
     if len(members) != len(pairs):
-        seen: set[str] = set()
-        for key, _ in pairs:
-            if key in seen:
-                raise _Fault(f"the key {quote_key(key)} occurs twice in one object")
-            seen.add(key)
+        # The dictionary has the keys in the same order as the pairs, up to the first repeated one.
+        differs = map(ne, map(itemgetter(0), pairs), chain(members, [None]), strict=False)
+        raise _DuplicateKey(next(compress(pairs, differs))[0])
     return members
 
 
@@ -65,9 +64,9 @@ _scan: _Scanner = json.JSONDecoder(
     parse_float=_NUMBER_MARK.__add__,
     parse_constant=_refuse_constant,
 ).scan_once  # type: ignore[attr-defined]
-# Finds the end of a value that `_scan` has already read. The value is discarded, so numbers go to the cheap `len`.
+# Finds the end of a value that `_scan` has already read. The value is discarded, so it goes to the cheap `len`.
+_skip: _Scanner = json.JSONDecoder(object_hook=len, parse_int=len, parse_float=len).scan_once  # type: ignore[attr-defined]
 _lenient_decoder: Final = json.JSONDecoder(parse_int=len, parse_float=len)
-_skip: _Scanner = _lenient_decoder.scan_once  # type: ignore[attr-defined]
 _scan_string: Callable[[str, int, bool], tuple[str, int]] = json.decoder.scanstring  # type: ignore[attr-defined]
 _encode_sorted = json.JSONEncoder(sort_keys=True, separators=(",", ":")).encode
 
@@ -109,11 +108,16 @@ class JsonNode:
         self._require("boolean")
         return self._value is True
 
-    def members(self) -> dict[str, JsonNode]:
+    def members(self, *, count_max: int | None = None) -> dict[str, JsonNode]:
+        """This creates a node per member. With more than `count_max`, it raises InvalidArgument instead."""
         self._require("object")
         if self._members is None:
+            found = _members(self._text, self._start, self.path, self._value)
+            pairs = list(islice(found, count_max))
+            if count_max is not None and next(found, None):
+                raise InvalidArgument.field(self.path, f"must have at most {count_max} members")
             try:
-                self._members = _object_of(list(_members(self._text, self._start, self.path, self._value)))
+                self._members = _object_of(pairs)
             except _Fault as fault:  # only in a document from `parse_leniently`
                 raise InvalidArgument.field(self.path, str(fault)) from None
         return self._members
@@ -130,16 +134,16 @@ class JsonNode:
 
 def parse_document(body: bytes | str, *, depth_max: int = JSON_DEPTH_MAX) -> JsonNode:
     """Parses all of `body` as one JSON value. Raises InvalidArgument. A `str` is a frame that is already decoded."""
-    text, encoded = _decode(body, depth_max)
+    text = _decode(body, depth_max)
     start = _after_white_space(text, 0)
     if start == len(text):
         raise InvalidArgument.field("", "the body is required and must not be empty")
     if (offset := _lone_surrogate_at(text)) is not None:
         raise InvalidArgument.field(_path_at(text, offset, depth_max), "must not contain a lone surrogate")
-    if _is_too_deep(encoded, depth_max):
+    if is_too_deep(text, depth_max):
         path = _path_at(text, len(text), depth_max)
         raise InvalidArgument.field(path, f"must not be nested deeper than {depth_max} levels", limit=depth_max)
-    node = _read(text, start)
+    node = _read(text, start, depth_max)
     _check_end(text, node._end)
     return node
 
@@ -147,7 +151,8 @@ def parse_document(body: bytes | str, *, depth_max: int = JSON_DEPTH_MAX) -> Jso
 def is_strict(text: str) -> bool:
     """Whether `parse_document` accepts the text. It is faster, because it builds no nodes and locates no fault."""
     try:
-        if _is_too_deep(text.encode(), JSON_DEPTH_MAX) or _lone_surrogate_at(text) is not None:
+        text.encode()  # This raises for a surrogate that is not escaped.
+        if is_too_deep(text, JSON_DEPTH_MAX) or _lone_surrogate_at(text) is not None:
             return False
         _, end = _value_at(text, _after_white_space(text, 0))
     except ValueError:
@@ -161,9 +166,9 @@ def parse_leniently(body: bytes | str, *, depth_max: int = JSON_DEPTH_MAX) -> Js
     It accepts lone surrogates, `NaN` and any depth. A duplicate key raises only when its object's members are read.
     Pass the text of each part to `parse_document` before you rely on it. Raises InvalidArgument for other faults.
     """
-    text, encoded = _decode(body, depth_max)
-    if _is_too_deep(encoded, depth_max):
-        text = _emptied_below(text, depth_max)
+    text = _decode(body, depth_max)
+    if is_too_deep(text, depth_max):
+        text = Outline(text).emptied_below(depth_max)
     start = _after_white_space(text, 0)
     try:
         value, end = _lenient_decoder.raw_decode(text, start)
@@ -171,22 +176,6 @@ def parse_leniently(body: bytes | str, *, depth_max: int = JSON_DEPTH_MAX) -> Js
         raise _syntax_error(fault) from None
     _check_end(text, end)
     return JsonNode(text, start, end, value, "")
-
-
-def _emptied_below(text: str, depth_max: int) -> str:
-    """Empties the arrays and objects that are one level too deep, so that the scanner's recursion is bounded."""
-    kept, keep_from, depth = [], 0, 0
-    for match in _STRUCTURE.finditer(text):
-        if match[0] in "[{":
-            depth += 1
-            if depth == depth_max + 1:
-                kept.append(text[keep_from : match.end()])
-                keep_from = len(text)
-        elif match[0] in "]}":
-            if depth == depth_max + 1:
-                keep_from = match.start()
-            depth -= 1
-    return "".join([*kept, text[keep_from:]])
 
 
 def canonical(node: JsonNode) -> bytes:
@@ -203,10 +192,11 @@ def storable(text: str) -> str:
     return _UNSTORABLE.sub("\ufffd", text)
 
 
-def _decode(body: bytes | str, depth_max: int) -> tuple[str, bytes]:
+def _decode(body: bytes | str, depth_max: int) -> str:
     try:
         text = body if isinstance(body, str) else body.decode("utf-8")
-        encoded = text.encode("utf-8") if isinstance(body, str) else body
+        if isinstance(body, str):
+            body.encode()  # This raises for a surrogate that is not escaped.
     except UnicodeDecodeError as fault:
         before = fault.object[: fault.start].decode("utf-8")
         path = _path_at(before, len(before), depth_max)
@@ -216,7 +206,7 @@ def _decode(body: bytes | str, depth_max: int) -> tuple[str, bytes]:
         raise InvalidArgument.field(path, "must not contain a lone surrogate", offset=fault.start) from None
     if text.startswith("\ufeff"):
         raise InvalidArgument.field("", "must not begin with a byte order mark")
-    return text, encoded
+    return text
 
 
 def _lone_surrogate_at(text: str) -> int | None:
@@ -238,21 +228,7 @@ def _syntax_error(fault: json.JSONDecodeError) -> InvalidArgument:
     return InvalidArgument.field("", f"is not valid JSON (line {fault.lineno}, column {fault.colno}): {fault.msg}")
 
 
-def _is_too_deep(encoded: bytes, depth_max: int) -> bool:
-    """Checks the nesting depth by counting brackets outside strings.
-
-    Brackets after a syntax error may be miscounted, but the document is then refused anyway.
-    """
-    if encoded.count(b"[") + encoded.count(b"{") <= depth_max:
-        return False
-    # Without the escaped backslashes and quotes, every second piece between quotes lies outside the strings.
-    outside = b"".join(encoded.replace(rb"\\", b"").replace(rb"\"", b"").split(b'"')[::2])
-    # Each opening bracket becomes +1 and each closing one -1, so the running sum is the depth.
-    steps = array("b", outside.translate(_BRACKET_STEPS, _NOT_BRACKETS))
-    return max(accumulate(steps), default=0) > depth_max
-
-
-def _read(text: str, start: int) -> JsonNode:
+def _read(text: str, start: int, depth_max: int) -> JsonNode:
     """Parses the root value. An object's member nodes are built in the same pass, because callers will ask for them.
 
     An object with more members than any of Orbit's messages is user data, and is scanned as one value.
@@ -264,8 +240,11 @@ def _read(text: str, start: int) -> JsonNode:
             return JsonNode(text, start, end, value, "")
     except json.JSONDecodeError as fault:
         raise _syntax_error(fault) from None
+    except _DuplicateKey as fault:
+        path = Outline(text).path_of_object(_index_of_faulty_object(text, start), depth_max)
+        raise InvalidArgument.field(path, str(fault)) from None
     except _Fault as fault:
-        raise InvalidArgument.field(_faulty_path(text, start), str(fault)) from None
+        raise InvalidArgument.field(Outline(text).path_of_constant(depth_max), str(fault)) from None
     last_end = next(reversed(members.values()))._end if members else start + 1
     value = {key: child._value for key, child in members.items()}
     node = JsonNode(text, start, _after_white_space(text, last_end) + 1, value, "")
@@ -343,66 +322,17 @@ def _after_white_space(text: str, at: int) -> int:
 
 
 def _path_at(text: str, offset: int, depth_max: int) -> str:
-    """Returns the path of the value at `offset`, or of an earlier one that is too deep, up to a few levels down.
-
-    The text may be invalid, so this only follows its strings, brackets and commas.
-    """
-    steps: list[str | int | None] = []  # for each open bracket, the current key or index; None before a key
-    for match in _STRUCTURE.finditer(text, 0, offset):
-        part = match[0]
-        if part in ("[", "{"):
-            if len(steps) == depth_max:
-                break
-            steps.append(0 if part == "[" else None)
-        elif not steps:
-            continue
-        elif part in ("]", "}"):
-            steps.pop()
-        elif part == ",":
-            steps[-1] = steps[-1] + 1 if isinstance(steps[-1], int) else None
-        elif steps[-1] is None:
-            with suppress(json.JSONDecodeError):  # The fault may be in this key, which then has no end.
-                steps[-1] = _scan_string(part, 1, True)[0]
-    path = ""
-    for step in steps[:_PATH_LEVELS_MAX]:
-        if step is None:
-            break
-        path = f"{path}[{step}]" if isinstance(step, int) else child_path(path, step)
-    return path
+    return Outline(text[:offset]).path_at(offset, depth_max)
 
 
-def _faulty_path(text: str, start: int) -> str:
-    """Returns the path of the innermost value that the scanner refuses, since its hooks do not know where they are."""
-    path = ""
-    for _ in range(_PATH_LEVELS_MAX):
-        inner = _first_faulty_child(text, start, path)
-        if inner is None:
-            return path
-        start, path = inner
-    return path
-
-
-def _first_faulty_child(text: str, start: int, path: str) -> tuple[int, str] | None:
-    """Returns the offset and path of the first child that is refused. The syntax up to there is known to be valid."""
-    opening = text[start]
-    if opening not in "[{":
-        return None
-    at, index = _after_white_space(text, start + 1), 0
-    while text[at] not in "]}" and index < _PATH_CHILDREN_MAX:
-        inner_path = f"{path}[{index}]"
-        if opening == "{":
-            key, at = _scan_string(text, at + 1, True)
-            inner_path = child_path(path, key)
-            at = _after_white_space(text, _after_white_space(text, at) + 1)
-        try:
-            _, end = _value_at(text, at)
-        except _Fault:
-            return at, inner_path
-        at = _after_white_space(text, end)
-        if text[at] == ",":
-            at = _after_white_space(text, at + 1)
-        index += 1
-    return None
+def _index_of_faulty_object(text: str, start: int) -> int:
+    """Returns how many objects end before the first one that has a duplicate key."""
+    objects: list[list[tuple[str, Any]]] = []
+    decoder = json.JSONDecoder(object_pairs_hook=objects.append, parse_int=len, parse_float=len)
+    with suppress(json.JSONDecodeError):  # Such an error comes after that object.
+        decoder.raw_decode(text, start)
+    key_counts = map(len, map(dict, objects))
+    return list(map(eq, key_counts, map(len, objects), strict=True)).index(False)
 
 
 def read_structure[T](node: JsonNode, declaration: type[T]) -> T:

@@ -137,6 +137,20 @@ async def test_hello_that_comes_when_the_node_has_begun_to_drain_is_no_protocol_
     assert (transport.types, transport.closed_with) == (["welcome", "drain"], None)
 
 
+async def test_a_series_of_damaged_frames_leaves_the_event_loop_to_other_connections(
+    connection: WorkerConnection,
+) -> None:
+    item = f'{{"attempt_id":"{"1" * 32}","fencing_token":"1","outcome":"SUCCEEDED","result":NaN}}'
+    served = []
+
+    for seq in (1, 2, 3):
+        asyncio.get_running_loop().call_soon(served.append, "another connection")
+        await connection.received(f'{{"type":"finish","seq":{seq},"items":[{item}]}}')
+        served.append("a damaged frame")
+
+    assert served == ["another connection", "a damaged frame"] * 3
+
+
 async def test_drain_ends_when_what_a_late_claim_brought_has_gone_back(
     connection: WorkerConnection, commit_queues: Queues, transport: Transport
 ) -> None:

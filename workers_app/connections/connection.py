@@ -7,6 +7,7 @@ Each message is answered in its own asyncio task, so reading does not wait for t
 """
 
 import asyncio
+import time
 from enum import Enum, auto
 from functools import partial
 from typing import Protocol
@@ -22,6 +23,7 @@ from workers_app.protocol import client_messages, closing, server_messages
 from workers_app.protocol.closing import CloseCode, Closure, ProtocolError
 
 CLOSE_WAIT_SECONDS = 1.0
+PAUSE_RATIO = 3  # After a damaged frame, a connection pauses for this many times the CPU time that it took.
 
 
 class State(Enum):
@@ -99,7 +101,9 @@ class WorkerConnection:
         try:
             if text is None:
                 raise ProtocolError("frames must be text")
-            message = client_messages.parse_client_message(text)
+            message = client_messages.parse_sound(text) or await _parse_damaged(text)
+            if self.has_started_closing:  # during the pause after a damaged frame
+                return
             if isinstance(message, client_messages.Hello):
                 await self._hello(message)
                 return
@@ -199,3 +203,12 @@ class WorkerConnection:
                 await logging_errors(noting, "noting a refused worker")
         finally:
             self._node.forget(self)
+
+
+async def _parse_damaged(text: str) -> client_messages.ClientMessage:
+    """Leaves the event loop to other connections afterwards, or a series of damaged frames would occupy it."""
+    started_at = time.thread_time()
+    try:
+        return client_messages.parse_damaged(text)
+    finally:
+        await asyncio.sleep((time.thread_time() - started_at) * PAUSE_RATIO)

@@ -62,6 +62,7 @@ _OUTCOMES: Final = {variant: Report(variant.__struct_config__.tag) for variant i
 _decode_sound: Final[Callable[[str], frames.WorkerMessage]] = msgspec.json.Decoder(frames.WorkerMessage).decode
 
 _ITEM_LEVELS: Final = 3  # the frame, its items and the item
+_MEMBERS_MAX: Final = 64  # far more than a message or an item has; each one costs time
 _ITEMS_WITH_DATA: Final[dict[str, Any]] = {
     "renew": frames.RenewItem,
     "log": frames.LogItem,
@@ -134,10 +135,19 @@ ClientMessage = Hello | SequencedMessage
 
 
 def parse_client_message(text: str) -> ClientMessage:
-    # On an error, the slower parsing below finds the damaged items.
-    with suppress(InvalidArgument, msgspec.ValidationError):
+    return parse_sound(text) or parse_damaged(text)
+
+
+def parse_sound(text: str) -> ClientMessage | None:
+    """Returns None if the message needs the slower `parse_damaged`."""
+    with suppress(InvalidArgument, msgspec.DecodeError, UnicodeError, RecursionError):
+        frame = _decode_sound(text)
         if is_strict(text):  # msgspec accepts duplicate keys and deep nesting.
-            return _message(_decode_sound(text), {})
+            return _message(frame, {})
+    return None
+
+
+def parse_damaged(text: str) -> ClientMessage:
     seq = None
     try:
         root = parse_leniently(text)
@@ -150,7 +160,7 @@ def parse_client_message(text: str) -> ClientMessage:
 
 
 def _readable_seq(root: JsonNode) -> int | None:
-    member = root.members().get("seq") if root.kind == "object" else None
+    member = _members_of(root).get("seq")
     seq = int(member.raw) if member is not None and _POSITIVE_INTEGER.fullmatch(member.raw) else 0
     return seq if 1 <= seq <= frames.SEQ_MAX else None
 
@@ -286,7 +296,7 @@ def _error(sent: frames.ErrorReport | None) -> ErrorReport | None:
 
 def read_damaged(root: JsonNode) -> tuple[frames.WorkerMessage, dict[int, Fault]]:
     """Returns the message, and the faults of its stand-ins by index."""
-    members = root.members() if root.kind == "object" else {}
+    members = _members_of(root)
     kind, items = _word(members.get("type")), members.get("items")
     text, faults = root.raw, {}
     if kind == "answer":
@@ -302,7 +312,7 @@ def read_damaged(root: JsonNode) -> tuple[frames.WorkerMessage, dict[int, Fault]
 
 def _repaired(item: JsonNode, declaration: Any, *, levels: int) -> tuple[str, Fault | None]:
     """Returns the item's text if its data is sound, and otherwise its stand-in and the fault."""
-    members = item.members() if item.kind == "object" else {}
+    members = _members_of(item)
     variants: tuple[type[Message], ...] = get_args(declaration) or (declaration,)
     variant = next((one for one in variants if _has_tag_of(one, members)), None)
     if variant is None or not members:
@@ -339,6 +349,10 @@ def _first_fault(variant: type[Message], texts: Mapping[str, str], *, depth_max:
 def _has_tag_of(variant: type[Message], members: Mapping[str, JsonNode]) -> bool:
     tagging = variant.__struct_config__
     return tagging.tag_field is None or _word(members.get(tagging.tag_field)) == tagging.tag
+
+
+def _members_of(node: JsonNode) -> dict[str, JsonNode]:
+    return node.members(count_max=_MEMBERS_MAX) if node.kind == "object" else {}
 
 
 def _word(node: JsonNode | None) -> str:

@@ -17,6 +17,8 @@ from .declarations import Fault, child_path, unwrapped
 # An integer with more digits is far outside every range of Orbit: 64-bit columns end at 19 digits.
 _INTEGER_DIGITS_MAX: Final = 30
 _UNKNOWN_FIELDS_REPORTED_MAX: Final = 20
+# An array that a rule limits later is refused at this size, which is far above every such rule.
+_ELEMENTS_MAX: Final = 1000
 _INTEGER: Final = re.compile(rb"-?[0-9]+")
 _NUMBER_STARTS: Final = b"-0123456789"
 
@@ -64,7 +66,7 @@ def _read(raw: Raw, annotated: inspect.Type, path: str) -> Any:
     if isinstance(info, inspect.LiteralType):
         return _read_word(raw, info.values, path)
     if isinstance(info, inspect.ListType | inspect.VarTupleType):
-        elements = _read_array(raw, info, path)
+        elements = _read_array(raw, info, path, has_rule="check" in extra)
         return elements if isinstance(info, inspect.ListType) else tuple(elements)
     if isinstance(info, inspect.StrType):
         return _read_string(raw, info.pattern, extra.get("reason", ""), path)
@@ -121,12 +123,14 @@ def _unknown(key: str, known: dict[str, inspect.Field]) -> str:
     return f"is not a known field; did you mean {suggestion}?" if suggestion else "is not a known field"
 
 
-def _read_array(raw: Raw, info: inspect.CollectionType, path: str) -> list[Any]:
+def _read_array(raw: Raw, info: inspect.CollectionType, path: str, *, has_rule: bool) -> list[Any]:
     elements = _as(list[Raw], raw, path, "must be an array")
     lowest, highest = info.min_length or 0, info.max_length
     if highest is not None and not lowest <= len(elements) <= highest:
         reason = f"must have {lowest} to {highest} elements"
         raise Malformed(Fault(path, reason, {"minimum": lowest, "maximum": highest}))
+    if has_rule and highest is None and len(elements) > _ELEMENTS_MAX:
+        raise Malformed(Fault(path, "has too many elements"))
     return [_read(element, info.item_type, f"{path}[{index}]") for index, element in enumerate(elements)]
 
 

@@ -1,5 +1,6 @@
 """Removes or restricts the admin pages that other packages register."""
 
+import hashlib
 from typing import Any
 
 from django.apps import apps
@@ -7,8 +8,11 @@ from django.contrib import admin
 from django.contrib.auth import get_permission_codename
 from django.contrib.auth.admin import GroupAdmin, UserAdmin
 from django.contrib.auth.models import Group, Permission, User
-from django.db.models import Q
+from django.core.exceptions import ValidationError
+from django.db.models import Model, Q
+from django.forms import model_to_dict
 from django.http import HttpRequest
+from django.utils.translation import gettext as _
 from django_otp.plugins.otp_static.models import StaticDevice
 from django_otp.plugins.otp_totp.models import TOTPDevice
 from unfold.admin import ModelAdmin
@@ -16,6 +20,7 @@ from unfold.forms import AdminPasswordChangeForm, UserChangeForm, UserCreationFo
 
 from tasks_app.admin.access import application_ids
 from tasks_app.admin.base import OrbitModelAdmin
+from tasks_app.admin.forms.actions import STALE
 from tasks_app.domain.operators.rights import Right
 from tasks_app.models import FairnessKey
 
@@ -38,10 +43,27 @@ def _effective_permissions() -> Q:
     return Q(codename__in=codenames)
 
 
+def _seen(row: Model) -> str:
+    """Returns a digest of what the form of a user or a group would overwrite."""
+    values = model_to_dict(row, exclude=["password", "last_login"])
+    for field in row._meta.many_to_many:
+        values[field.name] = sorted(related.pk for related in values[field.name])
+    return hashlib.sha256(repr(values).encode()).hexdigest()
+
+
+def _refusing(form: Any) -> Any:
+    class StaleForm(form):  # type: ignore[misc]
+        def clean(self) -> None:
+            raise ValidationError([STALE, _("Open the page again to see the current values.")])
+
+    return StaleForm
+
+
 class GlobalAdmin(admin.ModelAdmin):
     """Denies users who are restricted to applications: they could create or take over an unrestricted account."""
 
     permissions_field: str
+    change_form_before_template = "orbit/seen.html"
 
     def get_form(self, request: HttpRequest, obj: Any = None, change: bool = False, **kwargs: Any) -> Any:
         """Offers the permissions that have an effect, and those that the object has, which saving would else revoke."""
@@ -52,7 +74,14 @@ class GlobalAdmin(admin.ModelAdmin):
             picker.queryset = picker.queryset.filter(_effective_permissions() | Q(pk__in=granted))
             # Django's label begins with the app's name, which leaves no room for the permission's own.
             picker.label_from_instance = lambda permission: f"{permission.content_type.name} | {permission.name}"
-        return form
+        # The form saves every field, so an old one would restore the access that somebody has revoked since.
+        is_stale = obj is not None and request.method == "POST" and request.POST.get("seen") != _seen(obj)
+        return _refusing(form) if is_stale else form
+
+    def render_change_form(self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
+        if (original := context["original"]) is not None:
+            context["seen"] = request.POST.get("seen", "") if request.method == "POST" else _seen(original)
+        return super().render_change_form(request, context, *args, **kwargs)
 
     def has_view_permission(self, request: HttpRequest, obj: Any = None) -> bool:
         return application_ids(request) is None and super().has_view_permission(request, obj)
@@ -70,6 +99,7 @@ class GlobalAdmin(admin.ModelAdmin):
 @admin.register(User)
 class GlobalUserAdmin(GlobalAdmin, UserAdmin, ModelAdmin):
     permissions_field = "user_permissions"
+    readonly_fields = ("last_login",)
     form = UserChangeForm
     add_form = UserCreationForm
     change_password_form = AdminPasswordChangeForm

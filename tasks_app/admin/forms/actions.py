@@ -19,7 +19,7 @@ from django import forms
 from django.http import HttpRequest
 from django.utils.functional import Promise
 from django.utils.html import format_html
-from django.utils.translation import gettext
+from django.utils.translation import gettext, gettext_lazy
 from django.utils.translation import gettext as _
 
 from tasks_app.admin.access import ProjectUser, application_ids
@@ -32,6 +32,7 @@ from tasks_app.errors import OrbitError
 StrOrPromise = str | Promise
 FormData = dict[str, Any]
 LIST_FILTERS: Final = "_changelist_filters"  # Django's parameter for the query string of the list that a page came from
+STALE: Final = gettext_lazy("The action was not performed, because the object changed while the form was open.")
 
 
 def with_list_filters(address: str, query: str) -> str:
@@ -149,7 +150,7 @@ class AdminAction:
         if self.is_seen_readable:
             changed = gettext("The action was not performed, because the object changed from “%(seen)s” to “%(now)s”.")
             return changed % {"seen": seen, "now": self.seen(target)}
-        return gettext("The action was not performed, because the object changed while the form was open.")
+        return str(STALE)
 
 
 class AdminActions(list[AdminAction]):

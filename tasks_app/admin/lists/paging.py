@@ -137,6 +137,7 @@ class KeysetChangeList(ChangeList):
         # Filter and search links start at the first page again, and a new search term must not inherit the last one's
         # mode.
         self._chosen_mode = request.GET.get(SEARCH_MODE)
+        self.query: str = self.query.strip()  # A blank search selects every row, so no page may present it as a search.
         for name in (AFTER, BEFORE, SEARCH_MODE):
             self.params.pop(name, None)
             self.filter_params.pop(name, None)
@@ -177,17 +178,29 @@ class KeysetChangeList(ChangeList):
         return self.scan.search_modes.get(self.scan.search_mode or "")
 
     @cached_property
+    def _specs(self) -> dict[str, Any]:
+        """The filter of each parameter. A field lookup that only the URL has, and no filter offers, is missing."""
+        return {name: spec for spec in self.filter_specs for name in spec.expected_parameters()}
+
+    @cached_property
+    def filter_values(self) -> dict[str, list[str]]:
+        """The values of the parameters that narrow the list, without the search. A filter ignores a blank value."""
+        return {
+            name: values
+            for name, values in self.get_filters_params().items()
+            if name not in self._specs or any(value.strip() for value in values)
+        }
+
+    @cached_property
     def active_filters(self) -> list[tuple[Any, Any, str]]:
         """Returns (title, value, address of the list without it) for each filter in use."""
-        specs = {name: spec for spec in self.filter_specs for name in spec.expected_parameters()}
         active = []
-        for name, values in self.get_filters_params().items():
-            spec = specs.get(name)  # None for a field lookup that only the URL has, and no filter offers
-            if spec is None or any(value.strip() for value in values):
-                title = spec.title if spec else _lookup_title(self.model, name)
-                labels = _choice_labels(spec)
-                value_text = ", ".join(str(labels.get(value, value)) for value in values)
-                active.append((capfirst(title), value_text, self.get_query_string({name: None})))
+        for name, values in self.filter_values.items():
+            spec = self._specs.get(name)
+            title = spec.title if spec else _lookup_title(self.model, name)
+            labels = _choice_labels(spec)
+            value_text = ", ".join(str(labels.get(value, value)) for value in values)
+            active.append((capfirst(title), value_text, self.get_query_string({name: None})))
         return active
 
     @cached_property

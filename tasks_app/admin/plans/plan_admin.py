@@ -35,16 +35,10 @@ from tasks_app.instants import to_datetime
 from tasks_app.models import Plan, PlanFiring, PlanVersion, Task
 
 FIRINGS_SHOWN_MAX: Final = 10
-ACTIONS = AdminActions(right=Right.OPERATE_PLAN, applies_to=lambda plan: plan.deleted_at is None)
+ACTIONS = AdminActions(
+    right=Right.OPERATE_PLAN, applies_to=lambda plan: plan.deleted_at is None, seen=lambda plan: str(plan.revision)
+)
 CREATE_ACTIONS = AdminActions(right=Right.EDIT_PLAN)
-
-
-def _pause_state(plan: Plan) -> str:
-    return str(_("Paused") if plan.paused else _("Active"))
-
-
-def _revision(plan: Plan) -> str:
-    return _("version %(version)s, revision %(revision)s") % {"version": plan.active_version, "revision": plan.revision}
 
 
 @CREATE_ACTIONS.add(
@@ -71,7 +65,6 @@ def _add(operator: Operator, target: None, data: FormData) -> Outcome:
     form=plan_forms.EditPlanForm,
     # `source` is set if code declares the plan.
     applies_to=lambda plan: plan.source is None and plan.deleted_at is None,
-    seen=_revision,
     template="plan_form.html",
 )
 def _edit(operator: Operator, plan: Plan, data: FormData) -> Outcome:
@@ -93,6 +86,7 @@ def _edit(operator: Operator, plan: Plan, data: FormData) -> Outcome:
     _("Run now"),
     _("Submits the plan's task once, even if the plan is paused or an earlier run is unfinished."),
     form=ActionForm,
+    seen=lambda plan: str(plan.active_version),
 )
 def _trigger(operator: Operator, plan: Plan, data: FormData) -> Outcome:
     principal = allowed(operator, Right.OPERATE_PLAN, plan)
@@ -108,7 +102,6 @@ def _trigger(operator: Operator, plan: Plan, data: FormData) -> Outcome:
     _("Pause"),
     _("The plan submits no tasks until you resume it. Runs that are due during the pause are never submitted."),
     applies_to=lambda plan: not plan.paused,
-    seen=_pause_state,
     is_dangerous=True,
 )
 def _pause(operator: Operator, plan: Plan, data: FormData) -> Outcome:
@@ -121,7 +114,6 @@ def _pause(operator: Operator, plan: Plan, data: FormData) -> Outcome:
     _("Resume"),
     _("The plan continues at its next scheduled time."),
     applies_to=lambda plan: plan.paused and plan.deleted_at is None,
-    seen=_pause_state,
 )
 def _resume(operator: Operator, plan: Plan, data: FormData) -> Outcome:
     plans.resume(allowed(operator, Right.OPERATE_PLAN, plan), plan.plan_id, note=data["reason"], actor=operator.actor)
@@ -133,7 +125,6 @@ def _resume(operator: Operator, plan: Plan, data: FormData) -> Outcome:
     _("Delete"),
     _("The plan never runs again, and its name becomes free. Its history and the tasks that it submitted stay."),
     right=Right.DELETE_PLAN,
-    seen=_revision,
     is_dangerous=True,
 )
 def _delete(operator: Operator, plan: Plan, data: FormData) -> Outcome:

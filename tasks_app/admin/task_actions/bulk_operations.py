@@ -5,7 +5,7 @@ A large operation is stored in several rows, its *parts*. These pages list only 
 
 from typing import Any, Final
 
-from django.contrib import admin
+from django.contrib import admin, messages
 from django.core.exceptions import PermissionDenied
 from django.core.paginator import Paginator
 from django.db.models import Q, QuerySet
@@ -18,8 +18,9 @@ from tasks_app.admin.access import NO_TENANT, application_ids
 from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.dashboard.index import clear_attention_cache
 from tasks_app.admin.display import calls, columns, error_messages
-from tasks_app.admin.forms.actions import LIST_FILTERS, operator_of_request
+from tasks_app.admin.forms.actions import LIST_FILTERS, STALE, operator_of_request
 from tasks_app.databases.transactions import database_now_us
+from tasks_app.domain import audit
 from tasks_app.domain.operators import bulk
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.errors import NotFound
@@ -120,20 +121,35 @@ class BulkOperationAdmin(OrbitModelAdmin):
             raise Http404
         operator = operator_of_request(request)
         try:
-            if request.method == "POST":
-                change = bulk.stop if "stop" in request.POST else bulk.resume
-                change(operator, bulk_id)
-                return redirect(request.get_full_path())
             progress = bulk.get(operator, bulk_id)
+            if request.method == "POST":
+                _stop_or_resume(request, bulk_id)
+                return redirect(request.get_full_path())
         except NotFound:
             raise Http404 from None
         except DomainPermissionDenied as error:
             raise PermissionDenied from error
         context = _summary(progress) | _results_page(request, progress)
         context["list_query"] = request.GET.get(LIST_FILTERS, "")
-        if not progress.remaining:
+        if progress.remaining:
+            context["seen"] = _seen(bulk_id, stops=progress.is_running)
+        else:
             clear_attention_cache()  # the page stops refreshing, so the menu must have its final counts
         return self.render(request, "operation.html", TITLES[BulkVerb(progress.operation.verb)], **context)
+
+
+def _stop_or_resume(request: HttpRequest, bulk_id: str) -> None:
+    stops = "stop" in request.POST
+    if request.POST.get("seen", "") != _seen(bulk_id, stops=stops):
+        messages.warning(request, STALE)
+        return
+    change = bulk.stop if stops else bulk.resume
+    change(operator_of_request(request), bulk_id)
+
+
+def _seen(bulk_id: str, *, stops: bool) -> str:
+    """Identifies the decision that the button would undo."""
+    return audit.latest_id(audit.history(bulk_id, "bulk.resume" if stops else "bulk.stop"))
 
 
 def _summary(progress: bulk.Progress) -> dict[str, Any]:

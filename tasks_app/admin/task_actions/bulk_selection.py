@@ -33,7 +33,7 @@ from tasks_app.admin.forms import fields
 from tasks_app.admin.forms.actions import LIST_FILTERS, operator_of_request, with_list_filters
 from tasks_app.admin.lists.paging import KeysetChangeList
 from tasks_app.admin.task_actions.bulk_operations import TITLES
-from tasks_app.admin.task_actions.outbox_selection import covers_outboxes, has_filters, standing_cancel_of
+from tasks_app.admin.task_actions.outbox_selection import covers_outboxes, standing_cancel_of
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.cancels import standing_cancels
 from tasks_app.domain.cancels.cancellation import CANCELABLE
@@ -74,6 +74,7 @@ _ACTIONS: Final[dict[BulkVerb, type[bulk_actions.Verb]]] = {
     BulkVerb.RUN_NOW: bulk_actions.RunNow,
 }
 _CONFIRMATION: Final = "tasks_app_bulk"
+_STATE_FILTERS: Final = {"state__exact", "attention"}
 
 
 class Selection(NamedTuple):
@@ -250,8 +251,8 @@ class BulkSelectionPages(OrbitModelAdmin):
                 left_out = tasks.filter(task_id__gt=last_id).count()
         # A cancel also covers calls in outboxes, but only with the filters that the operator has reviewed.
         has_reviewed_filters = request.GET.urlencode() in (selection.query, selection.listed_by)
-        if form.verb is BulkVerb.CANCEL and has_reviewed_filters and covers_outboxes(request):
-            return _store_cancel_by_filter(request, selection, form, dict(revisions), left_out)
+        if form.verb is BulkVerb.CANCEL and has_reviewed_filters and covers_outboxes(listing):
+            return _store_cancel_by_filter(request, listing, selection, form, dict(revisions), left_out)
         return _store_operation(request, selection, form, dict(revisions), left_out)
 
     def _confirmation(
@@ -285,10 +286,10 @@ class BulkSelectionPages(OrbitModelAdmin):
             "other_children": _count_other_children(task_ids) if is_cancel else 0,
             "interrupted": interrupted_count if form.verb is BulkVerb.REPLAY else 0,
             "unsafe": unsafe_count if form.verb is BulkVerb.REPLAY else 0,
-            "covers_outboxes": is_cancel and covers_outboxes(request),
+            "covers_outboxes": is_cancel and covers_outboxes(listing),
             "listing": listing,
             "has_unknown": any(state == TaskState.UNKNOWN for _queue_id, _handler_id, state, *_rest in groups),
-            "is_unfiltered": not has_filters(request),
+            "covers_everything": covers_everything(listing),
             "back": f"{self.address('changelist')}?{list_query(request)}",
         }
         if form.verb is BulkVerb.RUN_NOW:
@@ -314,7 +315,12 @@ def _store_operation(
 
 
 def _store_cancel_by_filter(
-    request: HttpRequest, selection: Selection, form: BulkForm, revisions: dict[str, int], left_out: int
+    request: HttpRequest,
+    listing: KeysetChangeList,
+    selection: Selection,
+    form: BulkForm,
+    revisions: dict[str, int],
+    left_out: int,
 ) -> str | None:
     """Stores a cancel of the selected tasks, and a standing cancel with the same filters.
 
@@ -324,7 +330,7 @@ def _store_cancel_by_filter(
     """
     actor, reason = operator_of_request(request).actor, form.cleaned_data["reason"]
     namespaces, standing_cancel = standing_cancel_of(
-        request, before=selection.rendered_at_us, actor=actor, reason=reason
+        request, listing, before=selection.rendered_at_us, actor=actor, reason=reason
     )
     follow_up_ids = caused_by_cancel(namespaces, standing_cancel.criteria, list(revisions))
     remaining = {task_id: revision for task_id, revision in revisions.items() if task_id not in follow_up_ids}
@@ -340,6 +346,11 @@ def _store_cancel_by_filter(
         )
         messages.warning(request, message % {"count": len(follow_up_ids)})
     return bulk_id
+
+
+def covers_everything(listing: KeysetChangeList) -> bool:
+    """Whether the list is narrowed at most by state, so that it spans every queue and handler."""
+    return not listing.query and listing.filter_values.keys() <= _STATE_FILTERS
 
 
 def read_selected(

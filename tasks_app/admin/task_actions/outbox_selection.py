@@ -5,16 +5,15 @@ Orbit cannot search an outbox, so the list's filters are also stored as a standi
 
 from typing import Final
 
-from django.contrib.admin.views.main import IGNORED_PARAMS, SEARCH_VAR
 from django.http import HttpRequest
 
 from tasks_app.admin.access import namespace_ids
 from tasks_app.admin.lists.filters import CREATED_WITHIN_SECONDS, parse_time
+from tasks_app.admin.lists.paging import KeysetChangeList
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.cancels.standing_cancels import Criteria, StandingCancel
 from tasks_app.instants import US_PER_SECOND
 
-_NOT_FILTERS: Final = set(IGNORED_PARAMS) - {SEARCH_VAR}
 # The URL parameters of the filters that can be checked when a task arrives.
 _ARRIVAL_FILTERS: Final = {
     "namespace__namespace_id__exact",
@@ -30,20 +29,16 @@ _ARRIVAL_FILTERS: Final = {
 }
 
 
-def has_filters(request: HttpRequest) -> bool:
-    return bool(_filters(request))
-
-
-def covers_outboxes(request: HttpRequest) -> bool:
+def covers_outboxes(listing: KeysetChangeList) -> bool:
     """Whether a standing cancel can check all of the list's filters."""
-    return _filters(request).keys() <= _ARRIVAL_FILTERS
+    return not listing.query and listing.filter_values.keys() <= _ARRIVAL_FILTERS
 
 
 def standing_cancel_of(
-    request: HttpRequest, *, before: int, actor: Actor, reason: str
+    request: HttpRequest, listing: KeysetChangeList, *, before: int, actor: Actor, reason: str
 ) -> tuple[list[str], StandingCancel]:
     """Returns the namespaces and the standing cancel for the list's filters. Check `covers_outboxes` first."""
-    values_by_filter = _filters(request)
+    values_by_filter = {name: list(filter(None, values)) for name, values in listing.filter_values.items()}
     chosen_namespaces = values_by_filter.pop("namespace__namespace_id__exact", None)
     queue_ids = values_by_filter.pop("queue__queue_id__exact", None)
     states, priorities, periods = (values_by_filter.pop(name, None) for name in ("state__exact", "urgency", "made"))
@@ -65,11 +60,3 @@ def standing_cancel_of(
     if chosen_namespaces is not None:
         namespaces = [namespace_id for namespace_id in namespaces if namespace_id in chosen_namespaces]
     return namespaces, StandingCancel(before if end is None else min(before, end), criteria, actor, reason)
-
-
-def _filters(request: HttpRequest) -> dict[str, list[str]]:
-    return {
-        name: list(filter(None, values))
-        for name, values in request.GET.lists()
-        if any(values) and name not in _NOT_FILTERS
-    }

@@ -98,7 +98,7 @@ def _can_be_undone(task: Task) -> bool:
     right=Right.REPLAY,
     form=ActionForm,
     applies_to=_can_be_undone,
-    seen=lambda task: "",  # The form records no state of this task, so it is never refused as stale.
+    seen=lambda task: task.replayed_as or "",
     is_at_once=True,
 )
 def _undo_retry(operator: Operator, task: Task, data: FormData) -> Outcome:

@@ -26,6 +26,7 @@ from tasks_app.admin.task_actions.bulk_operations import TITLES
 from tasks_app.admin.task_actions.bulk_selection import (
     ALREADY_SENT,
     FORM_TASKS_MAX,
+    covers_everything,
     read_selected,
     selected_list,
     signed_selection,
@@ -127,6 +128,7 @@ class ResolveSelectionPage(OrbitModelAdmin):
         context = {
             "form": form,
             "listing": listing,
+            "covers_everything": covers_everything(listing),
             "count": sum(group.tasks for group in form.groups),
             "open_steps": sum(group.tasks for group in form.groups if group.open_step),
         }

@@ -1,5 +1,6 @@
 """The admin pages and actions of applications."""
 
+import hashlib
 from typing import Any, Final
 
 from django.contrib import admin
@@ -75,12 +76,18 @@ def _queues_of(application: Application, *, paused: bool) -> QuerySet[Queue]:
     return Queue.objects.filter(application=application, paused=paused, deleted_at=None).order_by("queue_id")
 
 
+def _queues_seen(application: Application) -> str:
+    revisions = Queue.objects.filter(application=application).order_by("queue_id").values_list("queue_id", "revision")
+    return hashlib.sha256(repr(list(revisions)).encode()).hexdigest()
+
+
 @ACTIONS.add(
     "pause-queues",
     _("Pause all queues"),
     _("Workers stop starting this application's tasks. Running tasks continue, and new tasks are still accepted."),
     right=Right.PAUSE_QUEUE,
     applies_to=lambda application: _queues_of(application, paused=False).exists(),
+    seen=_queues_seen,
     is_dangerous=True,
 )
 def _pause_all(operator: Operator, application: Application, data: FormData) -> Outcome:
@@ -95,6 +102,7 @@ def _pause_all(operator: Operator, application: Application, data: FormData) -> 
     right=Right.PAUSE_QUEUE,
     form=ActionForm,
     applies_to=lambda application: _queues_of(application, paused=True).exists(),
+    seen=_queues_seen,
 )
 def _resume_all(operator: Operator, application: Application, data: FormData) -> Outcome:
     outcomes = [queues.resume(operator, queue, data) for queue in _queues_of(application, paused=True)]

@@ -18,6 +18,7 @@ from tasks_app.admin.display import columns
 from tasks_app.admin.forms.actions import ActionForm, AdminActions, FormData, Outcome, StrOrPromise
 from tasks_app.admin.links import task_list_address
 from tasks_app.admin.lists.filters import CREATED_WITHIN_SECONDS
+from tasks_app.domain import audit
 from tasks_app.domain.operators.rights import Operator, Right, allowed
 from tasks_app.domain.reports import throughput
 from tasks_app.domain.reports.throughput import Function
@@ -64,6 +65,7 @@ class HandlerAdmin(OrbitModelAdmin):
         " and other functions continue, and new tasks are still accepted."
     ),
     applies_to=lambda handler: handlers.pause_of(handler) is None,
+    seen=lambda handler: audit.latest_id(handlers.history(handler, "handler.resume")),
     is_dangerous=True,
 )
 def _pause(operator: Operator, handler: Handler, data: FormData) -> Outcome:
@@ -78,6 +80,7 @@ def _pause(operator: Operator, handler: Handler, data: FormData) -> Outcome:
     _("Workers start the tasks of this function again."),
     form=ActionForm,
     applies_to=lambda handler: handlers.pause_of(handler) is not None,
+    seen=lambda handler: audit.latest_id(handlers.history(handler, "handler.pause")),
 )
 def _resume(operator: Operator, handler: Handler, data: FormData) -> Outcome:
     handlers.resume(allowed(operator, Right.PAUSE_QUEUE, handler), handler.handler, actor=operator.actor)

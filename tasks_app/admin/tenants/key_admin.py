@@ -26,6 +26,7 @@ from tasks_app.admin.tasks.task_filters import OwnerFilter
 from tasks_app.admin.tenants import key_summary, limit_forms
 from tasks_app.admin.tenants.limit_forms import limit_text, start_rate_text
 from tasks_app.databases.index_hints import using_index
+from tasks_app.domain import audit
 from tasks_app.domain.operators.rights import Operator, Right, allowed
 from tasks_app.domain.tenants import queues
 from tasks_app.ids import is_id
@@ -33,7 +34,7 @@ from tasks_app.instants import process_now_us
 from tasks_app.models import FairnessKey, Queue, Task
 from tasks_app.states import UNFINISHED
 
-KEY_ACTIONS = AdminActions()
+KEY_ACTIONS = AdminActions(applies_to=lambda key: key.queue.deleted_at is None)
 
 
 class PausedFilter(filters.OnlyFilter):
@@ -165,6 +166,7 @@ class FairnessKeyAdmin(OrbitModelAdmin):
         may_cancel = operator.may(Right.CANCEL_MANY) and using_index(unfinished, "task_of_fairness_key").exists()
         return {
             "figures": _figures(row),
+            "pause_reason": queues.key_pause_reason(queue.pk, name) if target.paused else None,
             "settings": [
                 (_("Status"), key_summary.status_of(queue, name) if row is None else row.status),
                 (_("Weight"), target.weight),
@@ -240,12 +242,18 @@ def _edit(operator: Operator, key: FairnessKey, data: FormData) -> Outcome:
     return Outcome(_("The settings were saved."))
 
 
+def _last_decision(key: FairnessKey, action: str) -> str:
+    # A change of settings through the API can also pause or resume the key.
+    return audit.latest_id(queues.key_history(key.queue_id, key.fairness_key, action, "queue.change_key"))
+
+
 @KEY_ACTIONS.add(
     "pause",
     _("Pause"),
     _("Workers stop starting tasks with this key. Running tasks continue, and the queue still accepts new tasks."),
     right=Right.PAUSE_QUEUE,
-    applies_to=lambda key: not key.paused,
+    applies_to=lambda key: not key.paused and key.queue.deleted_at is None,
+    seen=lambda key: _last_decision(key, "queue.resume_key"),
     is_dangerous=True,
 )
 def _pause(operator: Operator, key: FairnessKey, data: FormData) -> Outcome:
@@ -260,6 +268,7 @@ def _pause(operator: Operator, key: FairnessKey, data: FormData) -> Outcome:
     right=Right.PAUSE_QUEUE,
     form=ActionForm,
     applies_to=lambda key: key.paused,
+    seen=lambda key: _last_decision(key, "queue.pause_key"),
 )
 def _resume(operator: Operator, key: FairnessKey, data: FormData) -> Outcome:
     _amend(operator, Right.PAUSE_QUEUE, key, {"paused": False})
@@ -273,6 +282,7 @@ def _resume(operator: Operator, key: FairnessKey, data: FormData) -> Outcome:
     right=Right.PAUSE_QUEUE,
     form=ActionForm,
     applies_to=lambda key: key.hold_ends_at is not None,
+    seen=limit_forms.seen_hold,
 )
 def _lift_hold(operator: Operator, key: FairnessKey, data: FormData) -> Outcome:
     principal = allowed(operator, Right.PAUSE_QUEUE, key.queue)

@@ -10,7 +10,7 @@ from django.utils.translation import gettext_lazy as _
 from tasks_app import limits
 from tasks_app.admin.forms import fields
 from tasks_app.admin.forms.actions import ActionForm, FormData, StrOrPromise
-from tasks_app.models import Application, Queue
+from tasks_app.models import Application, FairnessKey, Queue
 
 StartRate = tuple[int, int]  # starts, per_ms
 
@@ -96,6 +96,11 @@ def cleaned_rate(form: ActionForm, names: tuple[str, ...] = RATE_FIELDS) -> Star
 
 def limits_of(data: FormData) -> dict[str, Any]:
     return {name: data[name] for name in ("max_unfinished", "max_running", "start_rate")}
+
+
+def seen_hold(row: Queue | FairnessKey) -> str:
+    """Identifies a hold by its end, because a snooze changes no revision."""
+    return "" if row.hold_ends_at is None else row.hold_ends_at.isoformat()
 
 
 def start_rate_text(rate: StartRate | None) -> str:

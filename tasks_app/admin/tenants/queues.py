@@ -190,6 +190,7 @@ def resume(operator: Operator, queue: Queue, data: FormData) -> Outcome:
     right=Right.PAUSE_QUEUE,
     form=ActionForm,
     applies_to=lambda queue: queue.hold_ends_at is not None,
+    seen=limit_forms.seen_hold,
 )
 def _lift_hold(operator: Operator, queue: Queue, data: FormData) -> Outcome:
     queues.lift_hold(allowed(operator, Right.PAUSE_QUEUE, queue), queue.pk, actor=operator.actor)

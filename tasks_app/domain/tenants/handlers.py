@@ -12,20 +12,25 @@ from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import first_or_not_found, require_length
 from tasks_app.instants import to_datetime
 from tasks_app.limits import REASON_LENGTH_MAX
-from tasks_app.models import Handler, HandlerPause
+from tasks_app.models import AuditEntry, Handler, HandlerPause
 from tasks_app.runtime.hints import Hint, HintKind, publish
 
 
 def pause(principal: Principal, name: str, *, reason: str, actor: Actor) -> None:
+    """Pausing again records the new reason, which replaces the old one."""
     require_length("reason", reason, 1, REASON_LENGTH_MAX)
     handler = _first_version(principal, name)
 
     def run(tx: Tx) -> None:
-        if pause_of(handler) is None:
+        if _pauses(handler).select_for_update().first() is None:
             HandlerPause.objects.create(
                 namespace_id=handler.namespace_id, handler=name, reason=reason, paused_at=to_datetime(tx.now_us)
             )
-            _audit(tx, actor, "handler.pause", handler, reason)
+        elif audit.is_repeat(history(handler, "handler.pause"), actor, reason):
+            return
+        else:
+            _pauses(handler).update(reason=reason)
+        _audit(tx, actor, "handler.pause", handler, reason)
 
     # `run` is repeated after a concurrent pause, or after a commit that got no reply. It then finds the existing row.
     run_insert_transaction(run, unique="handler_pause_unique", on_unknown=lambda: run_transaction(run))
@@ -46,6 +51,12 @@ def resume(principal: Principal, name: str, *, actor: Actor) -> None:
 
 def pause_of(handler: Handler) -> HandlerPause | None:
     return _pauses(handler).first()
+
+
+def history(handler: Handler, action: str) -> QuerySet[AuditEntry]:
+    """Returns the audit entries of all versions with this action, newest first."""
+    versions = Handler.objects.filter(namespace_id=handler.namespace_id, handler=handler.handler)
+    return audit.history(str(versions.earliest("pk").pk), action)
 
 
 def _pauses(handler: Handler) -> QuerySet[HandlerPause]:

@@ -5,11 +5,12 @@ A deleted queue keeps its row, with `deleted_at` set. Creating a queue with the 
 An *exception* is a key's own weight, running limit, start rate or pause.
 """
 
+import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Annotated, Any, Final, Self
 
-from django.db.models import F, Q
+from django.db.models import F, Q, QuerySet
 from msgspec import UNSET, UnsetType
 from msgspec.structs import asdict, astuple, replace
 
@@ -37,7 +38,7 @@ from tasks_app.errors import (
     require_length,
 )
 from tasks_app.instants import to_datetime
-from tasks_app.models import FairnessKey, Namespace, Queue
+from tasks_app.models import AuditEntry, FairnessKey, Namespace, Queue
 from tasks_app.rules.submission_request import SubmitRequest
 from tasks_app.runtime.hints import Hint, HintKind, publish
 from tasks_app.states import Action, Policy, RetryPriority
@@ -381,7 +382,10 @@ def amend_key(
     actor: Actor,
     reason: str | None = None,
 ) -> None:
-    """Changes a key's exceptions, also for tasks that are already queued. Idempotent."""
+    """Changes a key's exceptions, also for tasks that are already queued.
+
+    It is idempotent, except that pausing a paused key records a new reason.
+    """
     require_length("reason", reason, 1, limits.REASON_LENGTH_MAX)
     if error := error_of(value_faults(QueueKeyRequest.of({"key": key, **changes}))):
         raise error
@@ -397,7 +401,9 @@ def amend_key(
         row = exceptions.filter(fairness_key=key).first()
         before = KeySettings() if row is None else KeySettings(row.weight, row.max_running, row.start_rate, row.paused)
         after = before._replace(**changes)
-        if after == before:
+        pauses = key_history(queue_id, key, "queue.pause_key")
+        has_new_reason = changes.get("paused") and reason is not None and not audit.is_repeat(pauses, actor, reason)
+        if after == before and not has_new_reason:
             return
         if row is None and count >= (maximum := limits.QUEUE_KEY_EXCEPTIONS_MAX):
             message = f"the queue has {count} keys with exceptions and the limit is {maximum}; reset other keys first"
@@ -413,3 +419,18 @@ def amend_key(
         tx.after_commit(lambda: publish(hint))
 
     run_idempotent_transaction(run)
+
+
+def key_history(queue_id: str, key: str, *actions: str) -> QuerySet[AuditEntry]:
+    """Returns a key's audit entries with these actions, newest first."""
+    return audit.history(queue_id, *actions).filter(audit.about_key(key))
+
+
+def key_pause_reason(queue_id: str, key: str) -> str | None:
+    """Returns the reason that was last given for a paused key's pause, while the audit log has it."""
+    entries = key_history(queue_id, key, "queue.pause_key", "queue.change_key")
+    for action, reason, data in entries.values_list("action", "reason", "data").iterator():
+        # One request can pause a key and change its other settings.
+        if action == "queue.pause_key" or not json.loads(data or "")["before"]["paused"]:
+            return reason
+    return None

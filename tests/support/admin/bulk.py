@@ -1,5 +1,6 @@
 """Confirms and runs bulk operations."""
 
+import re
 from typing import Any
 
 from django.test import Client
@@ -27,6 +28,12 @@ def kept(client: Client, address: str, **form: Any) -> str:
     response = client.post(address, {**drawn(client, address), **form})
     assert response.status_code == 302, response.content
     return response["Location"]
+
+
+def button(client: Client, address: str) -> dict[str, str]:
+    """What the Stop or Resume button of an operation's page would send."""
+    page = client.get(address).content.decode()
+    return dict(re.findall(r'name="(seen|stop)"(?: value="(\w*)")?', page))
 
 
 def run_operations() -> None:

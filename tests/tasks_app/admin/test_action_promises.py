@@ -5,6 +5,8 @@ import json
 import re
 from urllib.parse import urlencode
 
+import pytest
+
 from tasks_app import limits
 from tasks_app.admin.lists import paging
 from tests.support.admin.bulk import confirmation, kept
@@ -16,10 +18,25 @@ def link(response, label):
     return html.unescape(re.search(rf'href="([^"]*)"[^>]*>{label}</a>', response.content.decode())[1])
 
 
-def test_a_bulk_action_says_that_it_has_no_filter(world, operator):
-    world.ready()
-    assert "No filter is set" in text(operator.get(confirmation("cancel", "?q=")))
-    assert "No filter is set" not in text(operator.get(confirmation("cancel", "?urgency=0")))
+@pytest.mark.parametrize("action", ["cancel", "resolve", "replay", "dismiss", "run-now-with-delayed"])
+def test_a_bulk_action_says_that_it_has_no_filter(world, operator, action):
+    world.unknown(), world.failed(), world.ready(delay_ms=60_000)
+
+    for query in ("", "?q=", "?q=+", "?_oldest=1", "?q=&_by=handler&_oldest=0", "?tag=+&code=", "?e=1"):
+        page = text(operator.get(confirmation(action, query)))
+        assert "No filter is set" in page and "orbit-chips" not in page, query
+    for query in ("?urgency=0", "?_oldest=1&handler_name=h", "?q=h"):
+        assert "every queue and handler" not in text(operator.get(confirmation(action, query))), query
+
+
+def test_a_bulk_action_on_a_whole_tab_says_that_it_covers_every_queue(world, operator):
+    world.unknown()
+    page = text(operator.get(confirmation("resolve", "?attention=UNKNOWN&_oldest=1")))
+    assert "covers every queue and handler" in page and "No filter is set" not in page
+
+
+def test_an_export_takes_a_blank_search_for_none(world, operator):
+    assert "The list is not filtered" in text(operator.get(f"{TASKS}export/?q=+&_oldest=1"))
 
 
 def test_a_bulk_cancel_says_what_happens_to_unknown_outcomes(world, operator):

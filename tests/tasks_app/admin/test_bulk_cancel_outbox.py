@@ -30,6 +30,9 @@ def emptied_outbox(world: World) -> Iterator[None]:
         ("task_id__in={task}", set()),
         ("tag=a", {"a"}),
         ("q={task}", set()),
+        ("_oldest=1&q=+&_by=handler&code=+", {"a", "b"}),
+        ("_oldest=1&tag=a", {"a"}),
+        ("fairness_key__startswith=", set()),
     ],
 )
 def test_the_filters_apply_to_earlier_entries(world: World, operator, query: str, expected: set[str]) -> None:

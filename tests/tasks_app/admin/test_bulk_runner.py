@@ -10,7 +10,7 @@ from tasks_app.errors import InvalidArgument
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import AuditEntry, BulkOperation, BulkVerb, Task
 from tasks_app.runtime.periodic import stop_all
-from tests.support.admin.bulk import confirm, confirmation, finished, kept
+from tests.support.admin.bulk import button, confirm, confirmation, finished, kept
 from tests.support.admin.operators import tied
 from tests.support.waiting import eventually
 from tests.tasks_app import factories as f
@@ -71,7 +71,7 @@ def test_a_stop_during_a_step_holds_until_somebody_resumes(world: World, operato
     page = text(finished(operator, address))
     assert "1 of 2 replayed" in page and "Stopped" in page
 
-    administrator.post(address)
+    administrator.post(address, button(administrator, address))
 
     assert "2 of 2 replayed" in text(finished(operator, address))
     actors = dict(AuditEntry.objects.filter(action__startswith="bulk.").values_list("action", "actor"))
@@ -94,7 +94,7 @@ def test_it_stops_when_its_operator_loses_the_permission(world: World, operator,
     address = kept(operator, confirmation())
     LOSSES[lost](operator)
     assert "lost the permission" in text(finished(administrator, address)) and replays() == 0
-    administrator.post(address)
+    administrator.post(address, button(administrator, address))
     assert "1 of 1 replayed" in text(finished(administrator, address))
 
 
@@ -105,7 +105,7 @@ def test_an_operation_that_an_earlier_release_stored_waits_to_be_resumed(world: 
     BulkOperation.objects.all().delete()
     BulkOperation.objects.create(**{name: value for name, value in stored.items() if not name.startswith("run_")})
     assert "Stopped" in text(finished(operator, address)) and replays() == 0
-    operator.post(address)
+    operator.post(address, button(operator, address))
     assert "1 of 1 replayed" in text(finished(operator, address))
 
 

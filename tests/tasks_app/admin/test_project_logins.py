@@ -21,7 +21,7 @@ from tasks_app.contract.logins import HEADER, RESULT_HEADER, Login, Request, Rol
 from tasks_app.ids import new_id
 from tasks_app.models import Application, AuditEntry, BulkOperation, Task
 from tests.support.admin.actions import confirm_bulk, everything
-from tests.support.admin.bulk import confirmation, kept, run_operations
+from tests.support.admin.bulk import button, confirmation, kept, run_operations
 from tests.support.admin.crawler import Crawl
 from tests.tasks_app.admin.world import (
     BOSS,
@@ -263,7 +263,7 @@ class TestBulkOperations:
     def test_an_account_that_resumes_one_does_not_inherit_the_role(self, world: World, operator):
         world.failed()
         page = kept(Project(), confirmation())
-        operator.post(page, {"stop": ""}), operator.post(page)
+        operator.post(page, {"stop": ""}), operator.post(page, button(operator, page))
         operator.user.groups.clear()
         assert self.replays() == 0
 

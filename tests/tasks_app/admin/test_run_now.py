@@ -8,7 +8,7 @@ from tasks_app.domain.operators import bulk
 from tasks_app.instants import format_rfc3339
 from tasks_app.rules.retries import RetryPolicy
 from tasks_app.states import RetryMode
-from tests.support.admin.bulk import drawn, finished, kept
+from tests.support.admin.bulk import button, drawn, finished, kept
 from tests.tasks_app import factories as f
 from tests.tasks_app.admin.world import World, detail, send, text, url
 
@@ -54,7 +54,7 @@ def test_an_operation_in_parts_is_stored_once_and_can_be_stopped(world: World, o
 
     operator.post(address, {"stop": ""})
     assert not bulk.run_step()
-    operator.post(address)
+    operator.post(address, button(operator, address))
 
     assert "bulk operations" not in idle_loops()
     assert "3 of 3 made due" in text(finished(operator, address))

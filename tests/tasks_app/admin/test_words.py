@@ -18,7 +18,7 @@ from tasks_app import errors
 from tests.tasks_app.admin.world import World, pages
 
 ROOT = Path(__file__).resolve().parents[3]
-CODE = ("tasks_app/admin", "workers_app", "lifecycle_app", "orbit_project/operators_site")
+CODE = ("tasks_app/admin", "workers_app", "lifecycle_app", "orbit_project")
 TEMPLATES = ("templates", "lifecycle_app/templates")
 SERVER_CATALOGS = ("locale", "lifecycle_app/locale")
 CATALOGS = (*SERVER_CATALOGS, "sdk/orbit_sdk/contrib/django/locale")

@@ -19,14 +19,16 @@ from django.conf import settings  # noqa: E402  (read only after Django is set u
 
 from orbit_project.serving.http.client_addresses import caller  # noqa: E402
 from orbit_project.serving.maintenance import COUNTING_STOP_SECONDS, counting, naming  # noqa: E402
+from tasks_app.runtime.newer_schema import schema_guard  # noqa: E402
 
 
 @cache
-def _store_counts() -> None:
-    """Starts the threads that store task counts.
+def _set_up_process() -> None:
+    """Starts the threads that store task counts, and guards their transactions and the requests' against a newer schema.
 
     The first request calls this, because threads that started on import would not survive a fork.
     """
+    schema_guard.install()
     for loop in (counting(), naming()):
         loop.start()
         atexit.register(loop.stop, wait_seconds=COUNTING_STOP_SECONDS)
@@ -34,7 +36,7 @@ def _store_counts() -> None:
 
 def application(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
     """Applies Orbit's trusted proxy rules before Django, so that clients cannot spoof their address."""
-    _store_counts()
+    _set_up_process()
     headers = {
         "x-forwarded-for": environ.get("HTTP_X_FORWARDED_FOR", ""),
         "x-forwarded-proto": environ.get("HTTP_X_FORWARDED_PROTO", ""),

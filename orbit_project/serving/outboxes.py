@@ -21,12 +21,14 @@ from pathlib import Path
 from typing import Final
 
 from django.conf import settings
+from django.db import DatabaseError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.utils import ConnectionHandler
 
 from orbit_project.config.database_urls import DatabaseUrl
 from orbit_project.config.databases import database_settings
 from orbit_project.config.setting_values import OutboxConfig
+from tasks_app.contract.barriers import OutboxBarriers
 from tasks_app.contract.outbox.exports import ExportedEntry, entries_to_export
 from tasks_app.contract.outbox.orbit import Orbit
 from tasks_app.contract.outbox.pruning import Pruner, Release
@@ -48,6 +50,7 @@ from tasks_app.observability import telemetry
 from tasks_app.rules.priority_levels import DJANGO_PRIORITIES, possible_levels
 from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.periodic import Loop
+from tasks_app.runtime.readiness import DatabaseHeld
 from tasks_app.states import FINAL_STATES
 from tasks_app.wire.strict_json import parse_document
 
@@ -96,6 +99,7 @@ class Outbox:
             database["OPTIONS"]["isolation_level"] = "repeatable read"
         self._databases = ConnectionHandler({"default": {**database, "BELONGS_TO_PROJECT": True}})
         self._table = OutboxTable(lambda: self.connection, _MAIN_DESTINATION, lambda: datetime.now(UTC))
+        self._barriers = OutboxBarriers(lambda: self.connection, DatabaseError)
         orbit = _ThisServer(config.namespace)
         self._rounds = Rounds(self._table, orbit)
         self._pruner = Pruner(self._table, orbit.release)
@@ -113,6 +117,8 @@ class Outbox:
         """
         # Django does not manage this connection, because it is not in DATABASES.
         self.connection.close_if_unusable_or_obsolete()
+        if refusal := self._barriers.refusal():
+            raise DatabaseHeld(refusal)
         result = self._rounds.run()
         self.last_seen = result.seen
         has_more_to_prune = self._pruner.step_if_due()

@@ -26,7 +26,7 @@ HOLD_SECONDS_MAX: Final = 86_400  # how long MySQL lets the connection that has 
 TABLE: Final = "orbit_migration_lock"
 
 # The models of libraries have few relations, so Django's way is cheaper for them.
-_OWN_APPS: Final = ("tasks_app", "workers_app", "lifecycle_app", "orbit_project")
+OWN_APPS: Final = ("tasks_app", "workers_app", "lifecycle_app", "orbit_project")
 # The operations on a single table, each with the attribute that names its model. They are matched by exact type,
 # because a subclass might use other models too. Orbit's own operations declare a `model_attribute` instead,
 # which may name several models.
@@ -79,7 +79,7 @@ class _RunDeferredSql(Operation):
 
 def limit_rendering(plan: Sequence[tuple[migrations.Migration, bool]]) -> None:
     for migration, is_backwards in plan:
-        if migration.app_label in _OWN_APPS and not is_backwards:
+        if migration.app_label in OWN_APPS and not is_backwards:
             migration.operations = list(_with_limited_rendering(migration.operations))
 
 

@@ -55,6 +55,7 @@ def test_an_interrupted_migration_is_finished_by_the_next_run():
         complete = schema(url)
         cursor = connection.cursor()
         cursor.execute("DELETE FROM django_migrations WHERE app = 'tasks_app' AND name >= '0018'")
+        cursor.execute("DELETE FROM django_migrations WHERE app = 'orbit_project' AND name >= '0006'")  # They follow.
         # One missing change of each kind, among others of that kind that were made.
         cursor.execute("DROP TABLE orbit_key_backlog")
         cursor.execute("ALTER TABLE orbit_queue DROP CONSTRAINT queue_key_start_rate_is_whole")
@@ -85,7 +86,9 @@ def test_every_migration_of_every_app_can_be_interrupted():
         done = run_python(*INTERRUPTED_MIGRATE, env=orbit_environ(url), cwd=ROOT, timeout=280)
 
         assert done.returncode == 0, done.stderr[-3000:]
-        assert int(done.stdout.splitlines()[-1]) == len(rows(url, "SELECT id FROM django_migrations"))
+        assert int(done.stdout.splitlines()[-1]) == len(
+            rows(url, "SELECT id FROM django_migrations WHERE app <> 'orbit_barriers'")
+        )
         # The test settings add the SDK's app to the shared schema.
         assert schema(url) == {(table, line) for table, line in schema(whole) if "`orbit_outbox_" not in table}
         grants = "SELECT count(*) FROM auth_group_permissions"

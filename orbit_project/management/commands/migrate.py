@@ -4,6 +4,7 @@ A migration can also fail to lock its table, because running servers use it. The
 lock, pauses, and tries again with the migrations that are left.
 
 A migration with `needs_stopped_servers = True` makes the command refuse to begin while a server is running.
+Earlier releases then refuse the database, in this command too (`tasks_app.contract.barriers`).
 """
 
 import signal
@@ -18,18 +19,20 @@ from django.core.management.base import CommandError
 from django.core.management.commands.migrate import Command as DjangoMigrate
 from django.db import DEFAULT_DB_ALIAS, OperationalError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.migrations import Migration
+from django.db.migrations import Migration, RunSQL
 from django.db.models.signals import pre_migrate
 
+from tasks_app.contract.barriers import record_barriers
 from tasks_app.contract.schema_changes import WaitReporter
 from tasks_app.databases.backend import backend_of
 from tasks_app.databases.error_codes import ROLLED_BACK_CODES
-from tasks_app.databases.migrating import MigrationLockTimeout, limit_rendering, record_atomically
+from tasks_app.databases.migrating import OWN_APPS, MigrationLockTimeout, limit_rendering, record_atomically
 from tasks_app.databases.mysql.upkeep import convert_to_innodb, tables_without_innodb
 from tasks_app.databases.transactions import error_code
 from tasks_app.databases.upkeep import require_supported_database
 from tasks_app.domain.upkeep.live_servers import live_servers
 from tasks_app.runtime.first_start import count_missing_migrations
+from tasks_app.runtime.newer_schema import SchemaGuard
 
 
 class _NothingToMigrate(Exception):
@@ -49,6 +52,7 @@ class Command(DjangoMigrate):
         """Checks the database first, because Django's system checks use it and new tables inherit its character set."""
         try:
             require_supported_database(connections[options["database"]], before_migration=True)
+            SchemaGuard().require_compatible()
         except (ImproperlyConfigured, OperationalError) as error:
             raise CommandError(f"the database cannot be used: {error}") from error
         return super().execute(*args, **options)
@@ -145,8 +149,9 @@ def _require_stopped_servers(waits: WaitReporter, plan: Sequence[tuple[Migration
 
 def prepare_plan(plan: Sequence[tuple[Migration, bool]], using: str, **kwargs: object) -> None:
     """Receives `pre_migrate`. Makes the migrations rebuild fewer model classes, and commit together with Django's
-    record of them.
+    record of them. Barriers also record that they are barriers.
     """
+    record_barriers(plan, OWN_APPS, RunSQL)
     # `record_atomically` must come second, or all model classes would be rebuilt for the operation that it adds.
     limit_rendering(plan)
     if connections[using].features.can_rollback_ddl:

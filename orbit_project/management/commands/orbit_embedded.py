@@ -72,6 +72,7 @@ from tasks_app.management.secret_files import refresh_policy
 from tasks_app.models import Application
 from tasks_app.observability import task_metrics
 from tasks_app.observability.database_messages import safe_message
+from tasks_app.runtime.newer_schema import schema_guard
 from tasks_app.runtime.periodic import Loop
 
 POLL_SECONDS = 0.2
@@ -110,6 +111,7 @@ class Command(BaseCommand):
         if settings.ORBIT.log_level == "WARNING":  # The worker prints its failed tasks to the same console.
             task_metrics.logger.setLevel(logging.ERROR)
         guard.install()
+        schema_guard.install()
         connection.close()
         self._serve(parent, listener_descriptor=setup["listener"])
 

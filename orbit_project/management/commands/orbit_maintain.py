@@ -4,7 +4,6 @@ import asyncio
 from typing import Any
 
 from django.conf import settings
-from django.core.management.base import BaseCommand
 
 from lifecycle_app.domain.ownership import new_process_owner
 from lifecycle_app.maintenance import MAINTENANCE, LifecycleMaintenance
@@ -14,6 +13,7 @@ from orbit_project.serving.maintenance import COUNTING_STOP_SECONDS, counting, l
 from tasks_app.contract.stop_signals import on_stop_signal
 from tasks_app.databases.pool import pooling
 from tasks_app.domain.upkeep.copies import CopyGuard
+from tasks_app.management.base import ServerCommand
 from tasks_app.runtime import watchdog
 from tasks_app.runtime.first_start import first_start
 from tasks_app.runtime.periodic import stop_all
@@ -21,7 +21,7 @@ from tasks_app.runtime.periodic import stop_all
 STOP_SECONDS = 10.0
 
 
-class Command(BaseCommand):
+class Command(ServerCommand):
     help = "Run the maintenance loops until SIGTERM or SIGINT. You can run any number of these alongside nodes."
     requires_system_checks: list[str] = []
 

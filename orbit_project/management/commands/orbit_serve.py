@@ -27,6 +27,7 @@ from tasks_app.databases.upkeep import require_supported_database
 from tasks_app.domain.upkeep.copies import CopyGuard
 from tasks_app.runtime import readiness
 from tasks_app.runtime.first_start import first_start
+from tasks_app.runtime.newer_schema import schema_guard
 
 EXIT_GRACE_SECONDS = 10.0  # extra time for a process to exit after its drain timeout
 # These roles run no tasks or periodic work, so they may use a database that is a copy.
@@ -113,14 +114,15 @@ class Command(BaseCommand):
         settings.ALLOWED_HOSTS = list(settings.ORBIT.allowed_hosts)
 
     def _check_database(self) -> None:
-        """Rejects a database with unsafe settings. If it is unreachable, the node starts and `/readyz` reports that."""
+        """Rejects unsafe settings or a newer schema. In an outage, the node starts and `/readyz` reports that."""
         try:
             require_supported_database(connection)
+            schema_guard.require_compatible()
             for warning in backend_of(connection).upkeep.warnings():
                 self.stderr.write(f"warning: {warning}")
             for problem in filter(None, readiness.findings().values()):
                 self.stderr.write(f"not ready yet: {problem}")
-        except ImproperlyConfigured as error:
+        except (ImproperlyConfigured, readiness.DatabaseHeld) as error:
             raise CommandError(str(error)) from None
         except OperationalError as error:
             self.stderr.write(f"the database is not responding yet: {error}")
@@ -137,6 +139,7 @@ def run_node(
 ) -> None:
     start_tracing_if_enabled()
     first_start.watch()
+    schema_guard.install()
     if not set(HTTP_ROLES).issuperset(roles):
         CopyGuard().install()
     node = compose(roles, is_multiprocess=isinstance(source, Receiver))

@@ -65,7 +65,7 @@ def browser(chromium_process: Any) -> Iterator[WatchedBrowser]:
 
 @pytest.fixture
 def site_url(database: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    monkeypatch.setattr("orbit_project.wsgi._store_counts", lambda: None)  # its thread would outlive the test
+    monkeypatch.setattr("orbit_project.wsgi._set_up_process", lambda: None)  # its thread would outlive the test
     server = LiveServer("127.0.0.1")
     yield server.url
     server.stop()

@@ -4,12 +4,15 @@ from typing import Any
 
 from django.apps import AppConfig, apps
 from django.db.models import Model
+from django.db.models.signals import pre_migrate
+lazy from django.db.migrations import RunSQL
 
 from orbit_sdk.contrib.django.server.options import hide_secret_settings
 from orbit_sdk.contrib.django.worker.other_backends import patch_test_backends
 from orbit_sdk.credentials import Credentials, register_project
 from orbit_sdk.worker.internals.django import admin_sites, check_django
 from orbit_sdk.worker.project_parts import PROJECT_PARTS
+lazy from orbit_sdk.contract.barriers import record_barriers
 
 
 class OrbitConfig(AppConfig):
@@ -49,6 +52,7 @@ class OrbitConfig(AppConfig):
         hide_payloads()
 
         report_waits(self)
+        pre_migrate.connect(_record_barriers, sender=self)
         if apps.is_installed("django.contrib.admin"):
             add_to_own_admin_site(self.get_model("OutboxEntry"))
 
@@ -65,6 +69,10 @@ def add_to_own_admin_site(model: type[Model]) -> None:
     for site in admin_sites():
         if site.name == "admin" and not site.is_registered(model):
             site.register(model, type(admin.site.get_model_admin(model)))
+
+
+def _record_barriers(plan: Any = (), **kwargs: object) -> None:
+    record_barriers(plan, ("orbit_outbox", "orbit_celery"), RunSQL)
 
 
 def _main_credentials() -> Credentials | None:

@@ -21,6 +21,7 @@ from django.db import ProgrammingError, close_old_connections, connections
 from django.utils import timezone
 
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contract.barriers import OutboxBarriers
 from orbit_sdk.contract.limits import BATCH_ITEMS_MAX
 from orbit_sdk.contract.outbox import statements
 from orbit_sdk.contract.outbox.erasures import erase_ended
@@ -36,7 +37,7 @@ from orbit_sdk.contrib.django.relay.remote import RemoteOrbit
 from orbit_sdk.contrib.django.sharing.destinations import destination_of
 from orbit_sdk.contrib.django.sharing.leases import SharedJobLease
 from orbit_sdk.contrib.django.sharing.pooling import release_pooled_connections
-from orbit_sdk.errors import InvalidRequest, OrbitError
+from orbit_sdk.errors import ConfigError, InvalidRequest, OrbitError
 from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 from orbit_sdk.worker.internals.django import can_delete_in_sql
 
@@ -101,6 +102,7 @@ class Relay:
         self._destination = destination_of(backend)
         self._own_entries = self._entries.filter(destination=self._destination)
         self._table = ProjectTable(self._entries.db, self._destination)
+        self._barriers = OutboxBarriers(lambda: self._table.connection, DatabaseError)
         self._orbit = RemoteOrbit(client)
         self._rounds = Rounds(self._table, self._orbit, batch)
         self._pruner = Pruner(self._table, self._orbit.release)
@@ -247,9 +249,11 @@ class Relay:
     def run_once(self) -> RoundResult:
         """Do one round: send a batch of entries, deliver the due commands, and erase sensitive arguments.
 
-        Raises OrbitError if `before_round` does, or if Orbit rejects the whole request, as for a wrong credential. It
-        does not raise if Orbit cannot be reached.
+        Raises OrbitError if `before_round` does, or if Orbit rejects the whole request, as for a wrong credential, or
+        if the outbox's schema is too new. It does not raise if Orbit cannot be reached.
         """
+        if refusal := self._barriers.refusal():
+            raise ConfigError(refusal)
         self._before_round()
         self._orbit.begin_round()
         result = self._rounds.run()

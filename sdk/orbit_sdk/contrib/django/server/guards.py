@@ -12,6 +12,7 @@ from django.db import Error as DatabaseError
 from django.db import InterfaceError, OperationalError, connections, router, transaction
 from django.db.models import Model, QuerySet
 
+from orbit_sdk.contract.barriers import OutboxBarriers
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.server.connection import is_development_node, is_in_options, shared_outbox_marker
 from orbit_sdk.contrib.django.server.copies import ProjectGuard
@@ -53,6 +54,7 @@ def admit_worker(guard: ProjectGuard) -> None:
     try:
         if not _is_migrated(database.alias):
             return
+        require_known_schema(database.alias)
         objection = guard.objection()
         if objection:
             raise ConfigError(objection)
@@ -66,6 +68,12 @@ def admit_worker(guard: ProjectGuard) -> None:
         _log.warning("cannot check whether the project's database belongs to another environment: %s", error)
     finally:
         release_connections()
+
+
+def require_known_schema(using: str) -> None:
+    """Raise ConfigError if a later release has migrated the project's database incompatibly."""
+    if refusal := OutboxBarriers(lambda: connections[using], DatabaseError).refusal():
+        raise ConfigError(refusal)
 
 
 def _is_migrated(using: str) -> bool:

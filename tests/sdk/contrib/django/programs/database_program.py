@@ -228,13 +228,15 @@ class OutboxChecks(unittest.TestCase):
             self.outbox.add(f"small{number}", SubmitTask("small", "h", None))
         with orbit_in_memory() as orbit:
             orbit.create_queue("small", max_unfinished=1)
-            with CaptureQueriesContext(connections[ALIAS]) as batch:
+            with CaptureQueriesContext(connections[ALIAS]) as first:
                 Relay(orbit).run_once()
             states = list(self.entries.order_by("id").values_list("state", "attempts"))
             self.entries.filter(state="PENDING").delete()
-            with CaptureQueriesContext(connections[ALIAS]) as idle:
+            with CaptureQueriesContext(connections[ALIAS]) as second:
                 Relay(orbit).run_once()
 
+        # A relay checks the schema when it starts, and then only every few seconds.
+        batch, idle = ([one for one in run if "django_migrations" not in one["sql"]] for run in (first, second))
         self.assertEqual(states, [("SENT", 0), ("REFUSED", 0), ("SENT", 0), ("PENDING", 1), ("PENDING", 1)])
         self.assertEqual([query["sql"].split()[0] for query in batch].count("UPDATE"), 1)
         self.assertLessEqual(len(batch), 3)

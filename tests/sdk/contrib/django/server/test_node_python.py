@@ -185,7 +185,7 @@ def test_a_node_runs_from_its_own_environment_and_reports_its_migrations(tmp_pat
 
         assert project.web()("value_of(double, double.enqueue(21).id)") == 42
         assert command_of(*service.nodes()).startswith(str(tmp_path / "server/bin/python"))
-        [(total,)] = project.rows("SELECT COUNT(*) FROM django_migrations")
+        [(total,)] = project.rows("SELECT COUNT(*) FROM django_migrations WHERE app <> 'orbit_barriers'")
         assert re.search(rf"migrating .*: 1 of {total} \(.*: {total} of {total}\n.*node ready", service.output(), re.S)
         service.process.terminate()
         assert service.process.wait(SECONDS) == 0

@@ -3,13 +3,14 @@
 import math
 import threading
 from argparse import ArgumentParser
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from datetime import timedelta
 from functools import partial
 from typing import Any
 
 from django.conf import settings
 from django.core.management.base import CommandError
+from django.db import InterfaceError, OperationalError
 from django.utils import timezone
 
 from orbit_sdk.client import in_memory
@@ -19,9 +20,10 @@ from orbit_sdk.contract.limits import BATCH_ITEMS_MAX
 from orbit_sdk.contract.stop_signals import stop_signals
 from orbit_sdk.contrib.django.management.base import ServiceCommand
 from orbit_sdk.contrib.django.management.commands.orbit import command_errors
+from orbit_sdk.contrib.django.outbox.entries import database
 from orbit_sdk.contrib.django.relay.relay import POLL_SECONDS, Relay, RoundResult
 from orbit_sdk.contrib.django.server.connection import create_client
-from orbit_sdk.contrib.django.server.guards import guard_for
+from orbit_sdk.contrib.django.server.guards import guard_for, require_known_schema
 from orbit_sdk.contrib.django.sharing.destinations import orbit_backends
 from orbit_sdk.contrib.django.sharing.pooling import release_pooled_connections
 from orbit_sdk.contrib.django.worker.database_watch import DatabaseWatch
@@ -68,6 +70,9 @@ class Command(ServiceCommand):
             serving_health(options["health_addr"]) as health,
             _client(options["backend"]) as client,
         ):
+            # In an outage, the relay starts anyway. It logs the error, and checks the schema before it sends.
+            with suppress(OperationalError, InterfaceError), own_statements():
+                require_known_schema(options["database"] or database())
             make_missing_queues(client)
             guard = guard_for(client.credentials, options["backend"], options["database"])
             relay = Relay(

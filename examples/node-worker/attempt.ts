@@ -1,6 +1,7 @@
 /** Runs one offered task: starts it, renews its lease, sends its progress, logs and steps, and reports its outcome. */
 import { inspect } from "node:util";
 import type { Connection } from "./connection.ts";
+import { parse, stringify } from "./json.ts";
 import type { ErrorReport, HeldItem, Offer } from "./orbit.ts";
 
 /** Leases are renewed on the event loop, so a handler must leave long computations to `node:worker_threads`. */
@@ -195,7 +196,7 @@ export class Attempt {
     if (once) await this.recordStep(name, { event: "BEGUN" });
     const result = await work();
     await this.recordStep(name, { event: "DONE", result });
-    return JSON.parse(JSON.stringify(result) ?? "null"); // A later attempt gets it in this form too.
+    return parse(stringify(result)); // A later attempt gets it in this form too.
   }
 
   private async recordStep(name: string, event: StepEvent): Promise<void> {

@@ -1,5 +1,6 @@
 /** Keeps a WebSocket to Orbit open, resumes the session after a disconnect, and pairs requests with their replies. */
 import { WebSocket } from "ws";
+import { parse, stringify } from "./json.ts";
 import type { Hello, ServerMessage, Welcome, WorkerMessage } from "./orbit.ts"; // `npm run types` generates it.
 
 type WithoutSeq<Message> = Message extends { seq: number } ? Omit<Message, "seq"> : never;
@@ -64,7 +65,7 @@ export class Connection {
 
   private enqueue(message: Request, mayRepeat: boolean): Promise<ServerMessage | undefined> {
     const seq = ++this.lastSeq;
-    const frame = Buffer.from(JSON.stringify({ ...message, seq }));
+    const frame = Buffer.from(stringify({ ...message, seq }));
     // The server would close the connection, and so disturb the other tasks.
     if (this.welcome && frame.length > this.welcome.max_message_bytes) {
       throw new RangeError(`The message has ${frame.length} bytes, and the limit is ${this.welcome.max_message_bytes}.`);
@@ -102,7 +103,7 @@ export class Connection {
     socket.on("pong", () => silence.refresh());
     socket.on("message", (frame) => {
       silence.refresh();
-      this.receive(socket, JSON.parse(String(frame)));
+      this.receive(socket, parse(String(frame)));
     });
     socket.on("unexpected-response", (_, { statusCode = 0 }) => {
       if (FINAL_HTTP_STATUSES.includes(statusCode)) return this.listener.refused(`HTTP status ${statusCode}`);

@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from orbit_sdk import OrbitClient, RetryPolicy, SubmitTask
+from orbit_sdk.encoding.jsoncodec import decode
 from tests.support.api import Api
 from tests.support.doc_examples import blocks
 from tests.support.fixtures import RunningOrbit
@@ -19,7 +21,7 @@ from tests.support.waiting import eventually
 
 EXAMPLE = ROOT / "examples" / "node-worker"
 HANDLERS = ROOT / "tests" / "system" / "sources" / "node_handlers.mjs"
-REFUSED_RESULTS = {"huge": "the limit is 1048576", "large": "result: must be at most", "bigint": "BigInt"}
+REFUSED_RESULTS = {"huge": "the limit is 1048576", "large": "result: must be at most", "circular": "circular"}
 
 pytestmark = [
     pytest.mark.slow,
@@ -122,6 +124,23 @@ def test_a_retry_skips_a_recorded_step_and_a_bad_result_fails_only_its_task(star
     worker.send_signal(signal.SIGTERM)
     worker.wait(60)
     assert b"DRAIN_EXPIRED" in api.get(f"/v1/tasks/{bystander}/attempts").expect(200).body
+
+
+def test_numbers_keep_every_digit_in_payloads_steps_and_results(start_worker, api: Api):
+    queue_id = api.make_queue()["queue_id"]
+    start_worker(api, queue_id)
+    payload = (
+        '{"id":1234567890123456789,"edge":-9007199254740993,"fraction":0.12345678901234567890123,"huge":1e400,'
+        '"tiny":1e-400,"small":2,"price":1.50,"tenth":0.10000000000000001}'
+    )
+    task = SubmitTask(queue_id, "numbers", decode(payload), retry=RetryPolicy.safe(2, initial_backoff_ms=100))
+    with OrbitClient(api.url, api.token) as client:
+        task_id = client.submit_task("numbers", task).task_id
+        reaches(api, task_id, "SUCCEEDED")
+        result = client.get_task(task_id).result
+
+    assert result == {"payload": decode(payload), "recorded": decode(payload), "next": 1234567890123456790, "sum": 3.6}
+    assert b"1234567890123456789 0.12345678901234567890123" in api.get(f"/v1/tasks/{task_id}/attempts").body
 
 
 def test_it_renews_leases_and_reports_a_late_result(start_worker, start_orbit_server, tmp_path: Path):

@@ -18,7 +18,12 @@ const handlers = {
   },
   huge: async () => "x".repeat(2_000_000),
   large: async () => "x".repeat(300_000),
-  bigint: async () => 1n,
+  circular: async () => globalThis,
+  async numbers(payload, context) {
+    const recorded = await context.step("echo", async () => payload);
+    if (context.task.attempt === 1) throw new Error(`${recorded.id} ${recorded.fraction}`);
+    return { payload, recorded, next: recorded.id + 1n, sum: payload.small + payload.price + payload.tenth };
+  },
 };
 
 runWorker({

@@ -327,7 +327,7 @@ class World:
 
     def run_child(self, label):
         self._history.effects[label] += 1
-        self._history.events.append(Event(WAIT, f"end of {label}"))
+        self._history.events.append(Event(WAIT, label))
 
     def edit(self, label):
         self._worker.moment(f"before {label} is edited")

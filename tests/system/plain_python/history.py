@@ -29,7 +29,7 @@ class Run:
 
 @dataclass
 class Event:
-    """A piece of work, a call of another task, or the end of a wait."""
+    """A piece of work, a call of another task, or the end of a wait or of a child."""
 
     kind: str
     label: str

@@ -195,7 +195,6 @@ class PlainRun:
             self._happen(label)
             ends.append(self._before)
         self._before = before.union(*ends)
-        self._happen(f"end of {labels[0]}", is_effect=False)
         if any(label.startswith("bad") for label in labels):
             raise ChildFailed
         return self._result(labels)

@@ -13,6 +13,7 @@ However the workflow ends, each call that has returned must have its task. Nothi
 """
 
 from collections import Counter
+from math import inf
 from typing import NamedTuple
 
 from tests.system.plain_python.history import CALL, WORK
@@ -136,12 +137,14 @@ class _Verdict:
             return None
         times = {}
         for time, event in enumerate(self._history.events):
-            times.setdefault(event.label, time)
+            if event.kind != CALL or event.has_returned:
+                times.setdefault(event.label, time)
         counts = Counter(happening.label for happening in run.happenings)
         certain = [one for one in run.happenings if counts[one.label] == 1 and not one.is_optional]
         for later in certain:
             for earlier in certain:
-                if later.is_effect and earlier in later.after and times.get(earlier.label, 1e9) > times[later.label]:
+                is_early = times.get(later.label, inf) < times.get(earlier.label, inf)
+                if later.is_effect and earlier in later.after and is_early:
                     return self._finding("out of order", f"{later.label} comes after {earlier.label}")
         return None
 

@@ -11,7 +11,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from functools import cache, partial, wraps
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 # A task that is accepted this long after a recovery gets no restore token. Otherwise one that always enqueues its own
 # successor would pass it on for ever.
@@ -20,10 +20,19 @@ RESTORE_DOUBT_SECONDS = 7 * 86_400
 _RAISED_TOKEN_DIGITS = 16
 
 
+class WriteGuard(Protocol):
+    """Refuses what would escape the transaction of atomic work, by raising Fail."""
+
+    connection: Any  # Django's, with that transaction
+
+    def check_statement(self, connection: Any, sql: str) -> None: ...
+
+    def check_direct_call(self, name: str) -> None: ...
+
+
 class Scope(NamedTuple):
     restore_token: str | None = None
-    # Gets each connection and SQL statement of atomic work, to find writes that would escape its transaction.
-    write_guard: Callable[[Any, str], None] | None = None
+    write_guard: WriteGuard | None = None
     # In atomic work, takes a child task's key and submission, and keeps them until the commit. It returns None if the
     # work has ended.
     defer_child: Callable[[str, Any], Any] | None = None

@@ -16,7 +16,7 @@ from orbit_sdk.contract.limits import BATCH_BODY_BYTES_MAX, BATCH_ITEMS_MAX, PAY
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode
 from orbit_sdk.encoding.typed_json import read
 from orbit_sdk.errors import Exhausted, IdempotencyConflict, InvalidArgument, InvalidRequest, OrbitError
-from orbit_sdk.models import workflow_calls
+from orbit_sdk.models import attempt_scope, workflow_calls
 from orbit_sdk.models.tasks import Accepted, Receipt, SubmitTask
 from orbit_sdk.tasks.options import MEMBER_BY_OPTION, TaskOptions
 from orbit_sdk.tasks.parameters import Parameters
@@ -117,6 +117,7 @@ class CallBuilder:
 
 def submit_call(client: OrbitClient, call: Outgoing, definition: Definition, *, seconds: float) -> Accepted:
     """Submit one call, and retry for up to `seconds` while the outcome is unknown. A repeat gets the earlier task."""
+    _refuse_in_atomic_work([call])
     look_up_queue(client, call.template.queue, seconds=seconds)  # This caches the queue's ID.
     return _submit(client, BatchItem(call.key, call.submission), definition, seconds)
 
@@ -124,8 +125,15 @@ def submit_call(client: OrbitClient, call: Outgoing, definition: Definition, *, 
 def submit_calls(
     client: OrbitClient, calls: Sequence[Outgoing], definition: Definition, *, seconds: float
 ) -> list[Accepted]:
+    _refuse_in_atomic_work(calls)
     items = [BatchItem(call.key, call.submission) for call in calls]
     return submit_many(client, items, lambda item: _submit(client, item, definition, seconds), seconds=seconds)
+
+
+def _refuse_in_atomic_work(calls: Sequence[Outgoing]) -> None:
+    guard = attempt_scope.current().write_guard
+    if guard is not None and calls:
+        guard.check_direct_call(calls[0].template.handler)
 
 
 def _submit(client: OrbitClient, item: BatchItem, definition: Definition, seconds: float) -> Accepted:

@@ -16,6 +16,7 @@ from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.databases.django_connections import is_in_a_django_project
 from orbit_sdk.worker.databases.guard import waiting_for_database
 from orbit_sdk.worker.handling.atomic import find_completion, require_records
+from orbit_sdk.worker.handling.child_calls import has_separate_transaction
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import EnterMiddleware, Handlers
 from orbit_sdk.worker.outcomes import Died, Fail, HandlerExit, Retry, Suspended, Unknown, leaves_of, prevailing_snooze
@@ -55,6 +56,8 @@ def attempt(
         with workflow_calls.unkeyed(), ExitStack() as entered:
             for factory in middleware:
                 entered.enter_context(_Unsuppressed(factory(task_context or ctx)))
+            # The task's coroutines and threads cannot see this thread's transaction.
+            ctx._has_middleware_transaction = bool(middleware) and has_separate_transaction()
             try:
                 with reporting_a_hang(ctx), waiting_for_database(lambda: ctx.cancel_reason is not None):
                     with keyed_enqueues(ctx, when=bool(options.steps)):

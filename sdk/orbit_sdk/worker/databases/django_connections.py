@@ -79,12 +79,14 @@ def borrowed_blocks(alias: str) -> int | None:
     return None if depths is None else depths.get(alias, 0)
 
 
-def has_own_transaction() -> bool:
-    """Whether the task has opened a transaction. A borrowed one does not count."""
+def has_own_transaction(*, besides: object = None) -> bool:
+    """Whether the task has opened a transaction. A borrowed one does not count, nor one on the connection `besides`."""
     connections = _connections()
     if connections is None:
         return False
     for connection in connections.all(initialized_only=True):
+        if connection is besides:
+            continue
         has_own_block = len(open_blocks(connection)) > (borrowed_blocks(connection.alias) or 0)
         if has_own_block or _has_left_autocommit(connection, _borrowed_transactions.get()):
             return True

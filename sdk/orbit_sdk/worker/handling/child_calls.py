@@ -10,6 +10,9 @@ so a changed child would look new and run twice. To prevent that, these keys are
 once this attempt has repeated its call, and a branch submits a new child only when all are reached.
 
 After a cancel, a `CancelCheck` refuses new children, except those that *undo* earlier work.
+
+A child is refused inside a *separate* transaction, which is any but that of atomic work. Submitted at once, the child
+would survive a rollback. Submitted after the commit, it would be lost in a crash.
 """
 
 from collections.abc import Callable, Iterable
@@ -18,10 +21,11 @@ from functools import partial
 from typing import Any, Protocol
 
 from orbit_sdk.contract.gathers import gather_key
-from orbit_sdk.errors import IdempotencyConflict, OrbitError
+from orbit_sdk.errors import ConfigError, IdempotencyConflict, OrbitError
 from orbit_sdk.models import attempt_scope
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import Accepted, SubmitTask, Task
+from orbit_sdk.worker.databases.django_connections import has_own_transaction
 from orbit_sdk.worker.outcomes import ChildFailed, Fail
 from orbit_sdk.worker.workflows.cancellation import CancelCheck
 from orbit_sdk.worker.workflows.children import ChildKeys, Parent, with_restored_result
@@ -29,6 +33,11 @@ from orbit_sdk.worker.workflows.gathering import Gather
 from orbit_sdk.worker.workflows.journal import STEP_CHANGED
 from orbit_sdk.worker.workflows.steps import Steps
 from orbit_sdk.worker.workflows.work import Call, Work
+
+_IN_TRANSACTION = (
+    "publish() cannot be used inside transaction.atomic(), whose rollback would not undo the child: "
+    "use enqueue(), or give the task or step atomic=True instead of opening a transaction"
+)
 
 
 class CancellableParent(Parent, Protocol):
@@ -40,20 +49,27 @@ class CancellableParent(Parent, Protocol):
     def raise_if_cancelled(self) -> None: ...
 
 
+def has_separate_transaction() -> bool:
+    guard = attempt_scope.current().write_guard
+    return has_own_transaction(besides=None if guard is None else guard.connection)
+
+
 def publish_child(
     parent: CancellableParent,
     build: Callable[[], SubmitTask],
     given_key: str | None,
     check: CancelCheck,
     pause: Callable[[float], object],
+    *,
+    is_in_transaction: bool,
 ) -> Work:
     """Submit one child, under `given_key` or a derived key. `pause` sleeps in the caller's thread or event loop."""
     keys, steps = parent._child_keys, parent._steps
     scope = check.scope(None if steps is None else steps.current)
     if given_key is None and keys.is_in_branch():
-        return (yield from _Publication(parent, build(), check).run_in_branch(scope, pause))
+        return (yield from _Publication(parent, build(), check, is_in_transaction).run_in_branch(scope, pause))
     key = keys.next_numbered(scope) if given_key is None else keys.of_caller(given_key)
-    return (yield from _Publication(parent, build(), check).run(key, is_derived=given_key is None))
+    return (yield from _Publication(parent, build(), check, is_in_transaction).run(key, is_derived=given_key is None))
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +77,7 @@ class _Publication:
     parent: CancellableParent
     child: SubmitTask
     check: CancelCheck
+    is_in_transaction: bool
 
     def run(self, key: str, *, is_derived: bool) -> Work:
         yield from self._move_on()
@@ -98,9 +115,12 @@ class _Publication:
 
     def _submit(self, key: str, *, is_derived: bool) -> Work:
         """Send the child, or raise Cancelled if a cancel forbids it."""
-        # A canceled task may repeat its earlier children, to get to the code that undoes their work.
-        is_repeat = self.check.refuses and self.parent.attempt > 1 and (yield from self._exists(key))
+        # A task may always repeat its earlier children. After a cancel, that leads to the code that undoes their work.
+        is_refused_if_new = self.check.refuses or self.is_in_transaction
+        is_repeat = is_refused_if_new and self.parent.attempt > 1 and (yield from self._exists(key))
         if not is_repeat:
+            if self.is_in_transaction:
+                raise ConfigError(_IN_TRANSACTION)
             if self.parent._steps is None:
                 self.check.before_new_work()
             else:

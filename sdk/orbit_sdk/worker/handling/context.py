@@ -17,14 +17,17 @@ from functools import cached_property, partial
 from numbers import Real
 from typing import Any, Unpack
 
+lazy from asgiref.sync import sync_to_async
+
 from orbit_sdk.client.driven import adrive, drive
 from orbit_sdk.contract.limits import PROGRESS_MESSAGE_LENGTH_MAX
 from orbit_sdk.encoding.names import result_id_field
 from orbit_sdk.encoding.text_forms import seconds_of
 from orbit_sdk.errors import ConfigError, IdempotencyConflict, InvalidRequest, WaitTimeout
 from orbit_sdk.models.tasks import Accepted, RetryPolicy, SubmitTask, checked_retry
+from orbit_sdk.worker.databases.django_connections import is_in_a_django_project
 from orbit_sdk.worker.handling.atomic import atomic_step
-from orbit_sdk.worker.handling.child_calls import gather_children, publish_child
+from orbit_sdk.worker.handling.child_calls import gather_children, has_separate_transaction, publish_child
 from orbit_sdk.worker.handling.child_types import apublish_method, child_method, gather_method, publish_method
 from orbit_sdk.worker.handling.logs import ContextLog
 from orbit_sdk.worker.outcomes import Cancelled, Died, Fail, Suspended, clean_message
@@ -75,6 +78,8 @@ class Context:
         self.kwargs: dict[str, Any] = {}
         self._may_retry = True  # false after an exception that the task's `retry_on` does not list
         self._retry_requested = False  # true after an exception that `retry_on` lists, or after Retry
+        self._is_async = False  # whether the handler is a coroutine
+        self._has_middleware_transaction = False  # apart from the transaction of atomic work
         self._publisher = publisher
         self._report_progress = on_progress
         self._write_log = on_log
@@ -342,6 +347,7 @@ class Context:
 
     async def _await_handler[T](self, handler: Awaitable[T]) -> T:
         """Await an async handler and its outstanding steps. Return its result, or raise what ends the attempt."""
+        self._is_async = True
         try:
             with self._child_keys.in_handler(), self._cancellation.in_event_loop():
                 result = await (handler if self._steps is None else self._steps.await_handler(handler))
@@ -410,14 +416,16 @@ class Context:
         The idempotency key is derived from the parent's task ID and the call's sequence number, so a retried parent
         does not create duplicates. In a thread or an asyncio task, the child's content replaces that number. So does
         `key`, which must be unique among the parent's children. A submission with an unknown outcome is retried. In an
-        atomic task or step, the child is submitted after the commit.
+        atomic task or step, the child is submitted after the commit. In any other transaction, it raises ConfigError.
 
         Raises ApiError if Orbit rejects the child: FailedPrecondition if this is no longer the parent's current
         attempt, or IdempotencyConflict if an earlier attempt used the key with different content. Without `key`, an
         uncaught conflict fails the task with STEP_CHANGED.
         """
         build = partial(build_child, self, handler, payload, options)
-        work = publish_child(self, build, key, self._cancellation.check_for_caller(), time.sleep)
+        check = self._cancellation.check_for_caller()
+        is_in_transaction = self._has_middleware_transaction or has_separate_transaction()
+        work = publish_child(self, build, key, check, time.sleep, is_in_transaction=is_in_transaction)
         accepted: Accepted = drive(work, perform)
         return accepted
 
@@ -432,7 +440,12 @@ class Context:
     ) -> Accepted:
         """`publish` for coroutines."""
         build = partial(build_child, self, handler, payload, options)
-        work = publish_child(self, build, key, self._cancellation.check_for_caller(), asyncio.sleep)
+        check = self._cancellation.check_for_caller()
+        is_in_transaction = self._has_middleware_transaction
+        if not (is_in_transaction or self._is_async) and is_in_a_django_project():
+            # The handler may have called `async_to_sync()` in a transaction, which only its own thread can see.
+            is_in_transaction = await sync_to_async(has_separate_transaction)()
+        work = publish_child(self, build, key, check, asyncio.sleep, is_in_transaction=is_in_transaction)
         accepted: Accepted = await adrive(work, aperform)
         return accepted
 

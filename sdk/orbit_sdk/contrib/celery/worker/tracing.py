@@ -111,8 +111,9 @@ class Trace(abc.ABC):
 
     def _write_own_messages(self) -> None:
         """Write the deferred retries and replacements now, for an atomic task that is about to commit."""
-        while self._own:
-            sending.write([self._own.pop(0)])
+        own, self._own = self._own, []  # If one is refused, the task's failure must not send the others.
+        for outgoing in own:
+            sending.write([outgoing])
 
     def _call(self, function: Callable[[], object]) -> object:
         self._phase = _Phase.FUNCTION

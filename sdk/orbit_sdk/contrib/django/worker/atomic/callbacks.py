@@ -21,7 +21,7 @@ from types import FunctionType, LazyImportType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
 from django.db import Error as DatabaseError
-from django.db import router
+from django.db import connections, router
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.tasks import Task
 from django.utils import timezone
@@ -48,7 +48,7 @@ _OWN_MODULES = ("orbit_sdk.contrib.django.outbox.wakeups", "orbit_sdk.contrib.ce
 _RAISED = "an on_commit callback raised %s"
 _CAN_BE_LOST = (
     "the on_commit callback %s wrote to the outbox after the commit, so a crash could have lost that call. "
-    "Make the call in the atomic function itself"
+    "Make the call in the atomic function itself, or use context.publish()"
 )
 
 UNKNOWN = object()  # a value that only running the function would give
@@ -126,7 +126,7 @@ class Callbacks:
             return execute(sql, *others)
 
         try:
-            with self._postponed.renewed(), self._connection.execute_wrapper(watch):
+            with self._postponed.renewed(), connections[router.db_for_write(OutboxEntry)].execute_wrapper(watch):
                 self._call(callback)
         except BaseException as error:  # Not even SystemExit or Unknown changes the fact that the work is committed.
             self._ctx.log.error(_RAISED, type(error).__name__, exc_info=error)

@@ -1,18 +1,18 @@
 """Refuses writes that would escape the transaction of an atomic task or step, because a retry would repeat them.
 
-A write escapes if it uses another connection: that of another thread, or of another database. The guard is kept in
-`attempt_scope`, which also applies to the work that the attempt hands to thread pools.
+A write escapes if it uses another connection: that of another thread, or of another database. A call of a task escapes
+if its write to the outbox does, or if it bypasses the outbox. The guard is kept in `attempt_scope`, which also applies
+to the work that the attempt hands to other threads.
 """
 
 import inspect
 import mmap
-import os
 import re
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
-from typing import Any
+from typing import Any, NoReturn
 
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -23,7 +23,6 @@ from orbit_sdk.models import attempt_scope
 from orbit_sdk.worker.databases.django_connections import known_connections
 from orbit_sdk.worker.internals.django import add_execute_wrapper, is_in_durable_block
 from orbit_sdk.worker.outcomes import Fail
-from orbit_sdk.worker.workflows.caller import Caller
 
 # Matches any leading comments, a WITH clause up to its first write, the verb with its modifiers, and the table.
 _WRITE = re.compile(
@@ -34,10 +33,22 @@ _WRITE = re.compile(
     re.I | re.S,
 )
 _REPEATABLE_WRITERS = ("logging", "django.core.cache.backends.db")  # modules whose writes do no harm twice
-# The prefixes of the tables to which enqueueing writes, which is allowed.
-_QUEUE_TABLES = ("orbit_outbox_", "orbit_celery_", "django_celery_results_")
+# The prefixes of the tables for the state of tasks, such as their progress. Of these, only calls are guarded.
+_STATE_TABLES = ("orbit_outbox_", "orbit_celery_", "django_celery_results_")
+_REVOCATIONS = "orbit_celery_revocation"  # Celery's `revoke()` writes no command for a task that is not sent yet.
 _CODE = "WRITE_OUTSIDE_TRANSACTION"
-_ENQUEUED_IN_THREAD = "another thread has written to the outbox, which a rollback of the atomic work does not undo"
+_CALL_IN_OTHER_THREAD = (
+    "a call of a task from another thread would be outside the atomic transaction. Make it in the function's own "
+    "thread. From async code, use async_to_sync() instead of asyncio.run(), and sync_to_async() for Celery's delay()"
+)
+_CALL_IN_OTHER_DATABASE = (
+    "a call of a task is stored in the database {other!r}, outside the atomic transaction in {own!r}. "
+    "Use context.publish(), or put a call that may repeat inside transaction.atomic({other!r}, durable=True)"
+)
+_DIRECT_CALL = (
+    "the call of {name} bypasses the outbox, so it would be outside the atomic transaction. "
+    "Use the outbox or context.publish(), or make a call that a crash may lose in transaction.on_commit()"
+)
 _OTHER_THREAD = (
     "{write} in the database {own!r} from another thread would be outside the atomic transaction. "
     "Write in the function's own thread, and use async_to_sync() instead of asyncio.run()"
@@ -49,14 +60,14 @@ _OTHER_DATABASE = (
 
 
 @contextmanager
-def refusing_escapes(ctx: Caller, connection: BaseDatabaseWrapper) -> Iterator[None]:
+def refusing_escapes(connection: BaseDatabaseWrapper) -> Iterator[None]:
     """Make each write outside the transaction raise Fail. The block fails even if it catches that."""
     _watch_other_threads()
     for thread_connection in connections.all(initialized_only=True):
         _watch(thread_connection)
-    guard = _Guard(ctx, connection)
+    guard = _Guard(connection)
     try:
-        with attempt_scope.entered(attempt_scope.current()._replace(write_guard=guard.check)):
+        with attempt_scope.entered(attempt_scope.current()._replace(write_guard=guard)):
             yield
     finally:
         guard.close()
@@ -69,44 +80,44 @@ def writes_to_outbox(sql: str) -> bool:
 
 
 class _Guard:
-    def __init__(self, ctx: Caller, connection: BaseDatabaseWrapper) -> None:
-        self._ctx = ctx
-        self._pid = os.getpid()  # A forked process cannot write to the attempt's log.
-        self._own = connection
+    def __init__(self, connection: BaseDatabaseWrapper) -> None:
+        self.connection = connection
         # A process pool that the work forks can outlive it, so this flag is in shared memory.
         self._has_ended = mmap.mmap(-1, 1)
         self.refusal: str | None = None
 
-    def check(self, connection: BaseDatabaseWrapper, sql: str) -> None:
-        if connection is self._own or self._has_ended[0]:
+    def check_statement(self, connection: BaseDatabaseWrapper, sql: str) -> None:
+        if connection is self.connection or self._has_ended[0]:
             return
         match = _WRITE.match(sql)
-        if not match:
+        # Django never opens a durable block itself, so one shows that the project wants a separate commit.
+        if not match or is_in_durable_block(connection) or _has_repeatable_writer():
             return
         table = re.sub('["`]', "", match["table"])
-        if _may_repeat(connection):
-            return
-        is_other_thread = connection.alias == self._own.alias
-        if table.startswith(_QUEUE_TABLES):
-            if is_other_thread and writes_to_outbox(sql) and os.getpid() == self._pid:
-                self._ctx.log.warning(_ENQUEUED_IN_THREAD)
+        is_other_thread = connection.alias == self.connection.alias
+        if not table.startswith(_STATE_TABLES):
+            template = _OTHER_THREAD if is_other_thread else _OTHER_DATABASE
+        elif writes_to_outbox(sql) or table == _REVOCATIONS:
+            template = _CALL_IN_OTHER_THREAD if is_other_thread else _CALL_IN_OTHER_DATABASE
+        else:
             return
         write = " ".join([*match["verb"].split(), table])  # The rest of the statement can contain secrets.
-        template = _OTHER_THREAD if is_other_thread else _OTHER_DATABASE
-        self.refusal = template.format(write=write, own=self._own.alias, other=connection.alias)
-        raise Fail(_CODE, self.refusal)
+        self._refuse(template.format(write=write, own=self.connection.alias, other=connection.alias))
+
+    def check_direct_call(self, name: str) -> None:
+        if not self._has_ended[0] and not _has_repeatable_writer():
+            self._refuse(_DIRECT_CALL.format(name=name))
+
+    def _refuse(self, reason: str) -> NoReturn:
+        self.refusal = reason
+        raise Fail(_CODE, reason)
 
     def close(self) -> None:
         self._has_ended[0] = 1
 
 
-def _may_repeat(connection: BaseDatabaseWrapper) -> bool:
-    """Whether the current write may happen twice: it is in a durable block, or comes from logging or the cache.
-
-    Django never opens a durable block itself, so one shows that the project wants a separate commit.
-    """
-    if is_in_durable_block(connection):
-        return True
+def _has_repeatable_writer() -> bool:
+    """Whether the current write comes from logging or the cache, and so may happen twice."""
     callers = traceback.walk_stack(inspect.currentframe())
     return any(frame.f_globals.get("__name__") in _REPEATABLE_WRITERS for frame, _ in callers)
 
@@ -125,5 +136,5 @@ def _watch(connection: BaseDatabaseWrapper, **signal_arguments: object) -> None:
 def _execute_guarded(execute: Callable[..., Any], sql: object, params: Any, many: bool, context: dict[str, Any]) -> Any:
     guard = attempt_scope.current().write_guard
     if guard is not None and isinstance(sql, str):
-        guard(context["connection"], sql)
+        guard.check_statement(context["connection"], sql)
     return execute(sql, params, many, context)

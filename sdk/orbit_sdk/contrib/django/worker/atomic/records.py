@@ -95,7 +95,7 @@ class _Completion:
             if token <= record.fences.get(self._ctx.task.task_id, 0):
                 raise Fail("ATTEMPT_FENCED", "Orbit has concluded that this attempt did not commit", retryable=True)
             callbacks = Callbacks(self._ctx, self._connection)
-            with refusing_escapes(self._ctx, self._connection), deferring_children(self._ctx, self._connection):
+            with refusing_escapes(self._connection), deferring_children(self._ctx, self._connection):
                 result = function()
             callbacks.before_commit()
             record.children = encode_children(callbacks.published)

@@ -228,16 +228,6 @@ class TestEscapingWrites:
         with ThreadPoolExecutor(1) as shared:
             assert run(work).result is True
 
-    @pytest.mark.django_db(transaction=True)
-    @pytest.mark.server_only("SQLite has one writer at a time")
-    def test_another_thread_can_write_to_the_outbox(self, run, caplog):
-        send = task(write)
-
-        assert run(lambda: in_pool(send.enqueue).result().id).outcome == "SUCCEEDED"
-
-        assert outbox_rows() == 1
-        assert "another thread has written to the outbox" in caplog.text
-
     def test_reads_logs_cache_entries_and_durable_blocks_are_allowed(self, run, routed):
         class ToDatabase(logging.Handler):
             def emit(self, record):

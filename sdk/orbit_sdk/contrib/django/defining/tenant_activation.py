@@ -9,6 +9,7 @@ its real context, which supplies the other attributes.
 """
 
 import asyncio
+import threading
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, contextmanager, nullcontext
@@ -21,7 +22,9 @@ from django.db import connections
 from orbit_sdk.contrib.django.defining import tenants
 from orbit_sdk.contrib.django.sharing.destinations import main_backend
 from orbit_sdk.models import attempt_scope
+from orbit_sdk.models.scope_values import Tenancy
 from orbit_sdk.tasks.calls import Scope, Tenants
+from orbit_sdk.worker.running.event_loops import is_in_event_loop
 lazy from orbit_sdk.tasks.execution import Middleware, load_middleware
 lazy from orbit_sdk.worker.handling.context import Context
 
@@ -55,22 +58,34 @@ def activated(settings: Mapping[str, Any], tenant: str | None, attempt: object =
     The middleware does not see the block's exceptions. If no item activates the tenant, new tasks still get it.
     """
     if tenant is None or tenants.tenant_function(settings) is None:
-        yield
+        with in_other_threads(settings, None, attempt):  # The block may activate a tenant itself.
+            yield
         return
-    entered = ExitStack() if tenants.is_active(settings, tenant) else _enter(settings, tenant, attempt)
+    entered = ExitStack() if tenants.active_tenant(settings) == tenant else _enter(settings, tenant, attempt)
     try:
-        with tenants.defaulting_to(tenant), in_thread_pools(settings, tenant, attempt):
+        with tenants.defaulting_to(tenant), in_other_threads(settings, tenant, attempt):
             yield
     finally:
         entered.close()
 
 
-def in_thread_pools(settings: Mapping[str, Any], tenant: str | None, attempt: object) -> AbstractContextManager[None]:
-    """Activate the tenant for the functions that the block passes to thread pools."""
-    if tenant is None or settings.get("CURRENT_TENANT") is None:
-        return nullcontext()
-    activation = partial(activated, settings, tenant, attempt)
-    return attempt_scope.entered(attempt_scope.current()._replace(activate_tenant=activation))
+def in_other_threads(settings: Mapping[str, Any], tenant: str | None, attempt: object) -> AbstractContextManager[None]:
+    """Pass the active tenant, or else this one, on to the code that the block hands to threads and pools."""
+    return nullcontext() if settings.get("CURRENT_TENANT") is None else _passing_on(settings, tenant, attempt)
+
+
+@contextmanager
+def _passing_on(settings: Mapping[str, Any], tenant: str | None, attempt: object) -> Iterator[None]:
+    def active() -> str | None:
+        # The project may keep its tenant in the task's own thread, or need a query, which an event loop forbids.
+        return None if is_in_event_loop() else tenants.active_tenant(settings)
+
+    tenancy = Tenancy(tenant, active, partial(activated, settings, attempt=attempt), threading.Event())
+    try:
+        with attempt_scope.entered(attempt_scope.current()._replace(tenancy=tenancy)):
+            yield
+    finally:
+        tenancy.has_ended.set()
 
 
 def during_attempt(activation: Activation) -> AbstractContextManager[object]:
@@ -92,14 +107,16 @@ class AppTenants(Tenants):
         return tenants.scope_of_child(_main_settings(), parent_tags)
 
     def activated(self, tags: Iterable[str], attempt: Context | None = None) -> AbstractContextManager[None]:
-        tenant = tenants.tenant_in(tags)
-        return nullcontext() if tenant is None else activated(_main_settings(), tenant, attempt)
+        if not tenants.is_configured():
+            return nullcontext()
+        return activated(_main_settings(), tenants.tenant_in(tags), attempt)
 
     @asynccontextmanager
     async def activated_in_coroutine(self, attempt: Context) -> AsyncIterator[None]:
         """Enter the middleware in a thread, because it may make queries. The coroutine gets the variables it sets."""
         if tenants.tenant_in(attempt.tags) is None:
-            yield
+            with self.activated(attempt.tags, attempt):  # Without a tenant, no middleware runs.
+                yield
             return
         variables, entered, thread = copy_context(), ExitStack(), ThreadPoolExecutor(1, "orbit-tenant")
         entered.callback(connections.close_all)
@@ -145,7 +162,7 @@ def _enter_if_activating(
     try:
         with ExitStack() as entered:
             entered.enter_context(middleware(context))
-            if tenants.is_active(settings, context.tenant):
+            if tenants.active_tenant(settings) == context.tenant:
                 return entered.pop_all()
     except _NeedsAttempt:
         return None

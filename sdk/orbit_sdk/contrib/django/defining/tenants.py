@@ -13,11 +13,13 @@ from dataclasses import dataclass, replace
 from typing import Any
 from uuid import UUID
 
+from django import conf
 from django.utils.module_loading import import_string
 
 from orbit_sdk.contract.limits import NAME_LENGTH_MAX, TAGS_MAX
 from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.models import attempt_scope
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.calls import NO_TENANTS
 from orbit_sdk.tasks.calls import Scope as Scope
@@ -94,7 +96,6 @@ class _OfTenant(Scope):
 
 
 _follow_up: ContextVar[_FollowUp | None] = ContextVar("orbit_follow_up", default=None)
-_default_tenant: ContextVar[str | None] = ContextVar("orbit_default_tenant", default=None)
 
 
 def current_scope(settings: Mapping[str, Any]) -> Scope:
@@ -105,7 +106,7 @@ def current_scope(settings: Mapping[str, Any]) -> Scope:
     if follow_up is not None:
         tenant = tenant_in(follow_up.tags)
     else:
-        tenant = _active_tenant(function) or _default_tenant.get()
+        tenant = _active_tenant(function) or _default_tenant()
     return _WithoutTenant() if tenant is None else _OfTenant(tenant, follow_up)
 
 
@@ -138,12 +139,29 @@ def is_following() -> bool:
 
 def defaulting_to(tenant: str) -> AbstractContextManager[object]:
     """Give the block's calls this tenant, unless the project has activated one."""
-    return _default_tenant.set(tenant)
+    return attempt_scope.entered(attempt_scope.current()._replace(default_tenant=tenant, is_in_shareable_thread=False))
 
 
-def is_active(settings: Mapping[str, Any], tenant: str) -> bool:
+def _default_tenant() -> str | None:
+    scope = attempt_scope.current()
+    # The thread may still work for that task, or by now for another tenant's.
+    if scope.default_tenant is not None and scope.has_outlived_task:
+        problem = f"this thread has outlived the task of the tenant {scope.default_tenant!r} that started it"
+        raise ConfigError(f"{problem}: activate a tenant in the thread, or let the task wait for it")
+    return scope.default_tenant
+
+
+def is_configured() -> bool:
+    """Whether any backend has CURRENT_TENANT. This is much faster than loading the backends."""
+    backends = getattr(conf.settings, "TASKS", None)
+    if not isinstance(backends, Mapping):
+        return False
+    return any(isinstance(one, Mapping) and "CURRENT_TENANT" in one.get("OPTIONS", ()) for one in backends.values())
+
+
+def active_tenant(settings: Mapping[str, Any]) -> str | None:
     function = tenant_function(settings)
-    return function is not None and _active_tenant(function) == tenant
+    return None if function is None else _active_tenant(function)
 
 
 def tenant_function(settings: Mapping[str, Any]) -> Callable[[], object] | None:

@@ -110,7 +110,7 @@ def _enter_attempt(
     context = OrbitTaskContext(task_result=result, _context=ctx)
     with (
         attempt(ctx, *_copied_arguments(result), options=options, middleware=middleware, task_context=context),
-        tenant_activation.in_thread_pools(task_backends[alias].options, context.tenant, context),
+        tenant_activation.in_other_threads(task_backends[alias].options, context.tenant, context),
     ):
         yield
 
@@ -256,8 +256,7 @@ def _call_task(
         AttemptState(ctx).forbid_steps()
     with (
         attempt(ctx, ctx.args, ctx.kwargs, options=options, middleware=middleware, task_context=context),
-        # The tenant is also active in the functions that the task passes to a thread pool.
-        tenant_activation.in_thread_pools(backend.options, context.tenant, context),
+        tenant_activation.in_other_threads(backend.options, context.tenant, context),
     ):
         args = [context, *ctx.args] if task.takes_context else ctx.args
         if iscoroutinefunction(task.func):

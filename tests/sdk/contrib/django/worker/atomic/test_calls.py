@@ -3,7 +3,7 @@
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from multiprocessing.pool import ThreadPool
 from unittest.mock import patch
@@ -249,7 +249,7 @@ class TestPublishInTransaction:
 
     def test_a_waiting_workflow_gets_the_child_that_an_earlier_release_published(self, orbit):
         result = task(takes_context=True, steps=True)(publish_and_wait).enqueue()
-        with patch.object(transaction, "atomic", return_value=suppress()):
+        with patch.object(transaction, "atomic", return_value=nullcontext()):
             orbit.run_pending()
 
         orbit.advance(60)

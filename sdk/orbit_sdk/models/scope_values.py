@@ -1,0 +1,47 @@
+"""Declares an attempt's scope, which `attempt_scope` enters and `handovers` passes on."""
+
+import threading
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from contextvars import ContextVar
+from typing import Any, NamedTuple, Protocol
+
+
+class WriteGuard(Protocol):
+    """Refuses what would escape the transaction of atomic work, by raising Fail."""
+
+    connection: Any  # Django's, with that transaction
+
+    def check_statement(self, connection: Any, sql: str) -> None: ...
+
+    def check_direct_call(self, name: str) -> None: ...
+
+
+class Tenancy(NamedTuple):
+    """Reads and activates the tenants of a project that has them, for one attempt."""
+
+    of_task: str | None
+    active: Callable[[], str | None]  # the tenant that the project has activated in this thread
+    activated: Callable[[str], AbstractContextManager[None]]
+    has_ended: threading.Event
+
+
+class Scope(NamedTuple):
+    restore_token: str | None = None
+    write_guard: WriteGuard | None = None
+    # In atomic work, takes a child task's key and submission, and keeps them until the commit. It returns None if the
+    # work has ended.
+    defer_child: Callable[[str, Any], Any] | None = None
+    mask: Callable[[str], str] | None = None  # removes the arguments of a sensitive task from a text
+    workflow_caller: Any = None  # derives the keys of a workflow's calls
+    tenancy: Tenancy | None = None
+    default_tenant: str | None = None  # for the calls that are made while the project has activated none
+    is_in_shareable_thread: bool = False  # The attempt has started this thread, which may later serve other tasks.
+
+    @property
+    def has_outlived_task(self) -> bool:
+        return self.is_in_shareable_thread and self.tenancy is not None and self.tenancy.has_ended.is_set()
+
+
+EMPTY = Scope()
+current_scope: ContextVar[Scope] = ContextVar("orbit_attempt_scope", default=EMPTY)

@@ -11,7 +11,7 @@ from orbit_sdk.app import sending
 from orbit_sdk.app.config import Config, QueueConfig
 from orbit_sdk.app.follow_ups import AppFollowUps, names_with
 from orbit_sdk.app.handles import TaskHandle
-from orbit_sdk.app.schedules import app_schedules, app_source, declared_tasks
+from orbit_sdk.app.schedules import app_schedules, app_source, check_decorators, declared_tasks
 from orbit_sdk.app.task_types import AsyncContextTask, AsyncTask, ContextDecorator, ContextTask, Decorator, TakesCtx
 from orbit_sdk.app.tasks import AppTask, TaskRegistry
 from orbit_sdk.encoding.names import is_id
@@ -206,6 +206,7 @@ class App(TaskRegistry):
         """
         if not self.tasks:
             raise ConfigError("this app has no tasks: use @app.task(…)")
+        check_decorators(self)
         if normal_reserved_slots is None:
             normal_reserved_slots = self.config.normal_reserved_slots
         worker = Worker.from_credentials(

@@ -17,6 +17,7 @@ from orbit_sdk.contract.limits import NAME_LENGTH_MAX
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.calls import NO_TENANTS
 from orbit_sdk.tasks.schedules import DeclaredTask, TaskPlan, task_name_in_errors
+from orbit_sdk.worker.handling.decorator_order import refuse_outer_decorator
 
 
 def app_schedules(app: TaskRegistry, timezone: str = "UTC") -> list[TaskPlan]:
@@ -34,6 +35,13 @@ def app_schedules(app: TaskRegistry, timezone: str = "UTC") -> list[TaskPlan]:
                 plans.append(TaskPlan(name, when, task.options.timezone or timezone, run, aliases))
             plans += [task._plan_of(schedule, [name, *aliases], timezone) for schedule in task.options.named_schedules]
     return plans
+
+
+def check_decorators(app: TaskRegistry) -> None:
+    """Raise ConfigError for a scheduled task whose runs would skip one of its decorators."""
+    for task in app.tasks.values():
+        if task.options.schedule:
+            refuse_outer_decorator(task.function, "@app.task", task)
 
 
 def declared_tasks(app: TaskRegistry) -> list[DeclaredTask]:

@@ -11,7 +11,7 @@ import enum
 import json
 import math
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from decimal import Decimal
 from functools import cache
@@ -23,6 +23,11 @@ _INTEGER_BITS_MAX = 8192  # such an integer has fewer than _DIGITS_MAX digits
 _SURROGATE_ESCAPE = re.compile(r"\\u[dD][89a-fA-F]")
 _NUMBER = re.compile(r"-?(?:0|[1-9]\d*)(?:\.\d+)?(?:[eE][+-]?\d+)?", re.ASCII)
 _DECIMAL_MARK = re.compile(r"E(?:-0|[+-]000\d+)$")  # the exponents that `MarkedDecimal` writes
+
+_NOT_AWAITED = (
+    ". It was never awaited, so its code has not run. Add `await`, or, if a decorator wraps an `async def`, make its "
+    "wrapper `async def` too"
+)
 
 # Each pattern is matched at the position where the parser stopped.
 _HINTS = (
@@ -242,7 +247,8 @@ def _write(value: Any, level: int) -> str:
     if isinstance(value, Decimal):
         return Decimal.__str__(value) if value.is_finite() else _refuse(value)
     if not isinstance(value, dict | frozendict | list | tuple):
-        raise InvalidJson(f"a value of type {type(value).__name__} cannot be written as JSON")
+        cause = _NOT_AWAITED if isinstance(value, Coroutine) else ""
+        raise InvalidJson(f"a value of type {type(value).__name__} cannot be written as JSON{cause}")
     if level > DEPTH_MAX:
         raise InvalidJson(f"has more than {DEPTH_MAX} levels")
     if isinstance(value, dict | frozendict):

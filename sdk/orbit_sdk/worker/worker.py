@@ -24,6 +24,7 @@ from orbit_sdk.errors import ConfigError, InvalidRequest, OrbitError, Unverifiab
 from orbit_sdk.states import Policy
 from orbit_sdk.worker.databases.django_connections import is_in_a_django_project
 from orbit_sdk.worker.handling.context import Context
+from orbit_sdk.worker.handling.decorator_order import refuse_outer_decorator
 from orbit_sdk.worker.handling.handlers import Handlers, RunIn
 from orbit_sdk.worker.internals import asgiref, optional, python
 from orbit_sdk.worker.internals.checking import expect, warn
@@ -356,6 +357,7 @@ class Worker:
         if not len(self.handlers):
             raise ConfigError("a worker needs a handler: use @worker.handler(…)")
         for handler in self.handlers:
+            refuse_outer_decorator(handler.function, "@worker.handler")
             if handler.run_in is RunIn.PROCESS:
                 try:
                     pickle.dumps(handler)

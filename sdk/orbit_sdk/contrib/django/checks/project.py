@@ -290,6 +290,7 @@ def _check_worker(project: ProjectTasks) -> Iterator[CheckMessage]:
         if len(project.queues) > HELLO_QUEUES_MAX:
             problems.append(f"the project has {len(project.queues)} queues; the limit per worker is {HELLO_QUEUES_MAX}")
         project.register(Handlers())  # A trial registration raises the errors that a worker's would.
+        project.check_decorators()
     except ConfigError as error:
         problems.append(str(error))
     for problem in problems:

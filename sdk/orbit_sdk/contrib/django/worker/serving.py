@@ -60,6 +60,7 @@ class ProjectService:
         self._alias = alias
         self._warn = warn
         self._tasks = ProjectTasks(alias, libraries)
+        self._tasks.check_decorators()
         credentials = connection.find_credentials(self._tasks.backend.options)
         release_pooled_connections()
         # With NODE, the transport finds the server again if its address changes.

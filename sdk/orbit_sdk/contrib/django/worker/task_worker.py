@@ -13,7 +13,7 @@ from typing import Protocol
 from django.apps import apps
 from django.utils.module_loading import autodiscover_modules, import_string
 
-from orbit_sdk.app import App, follow_ups
+from orbit_sdk.app import App, follow_ups, schedules
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.compat import DjangoTask, Task, task_backends
 from orbit_sdk.contrib.django.defining.options import HasOptions, options_of
@@ -27,6 +27,7 @@ from orbit_sdk.models import tasks as rows
 from orbit_sdk.tasks.execution import load_middleware
 from orbit_sdk.tasks.follow_ups import ON_FAILURE, signature_of
 from orbit_sdk.tasks.options import TaskOptions
+from orbit_sdk.worker.handling.decorator_order import refuse_outer_decorator
 from orbit_sdk.worker.handling.handlers import Handlers
 lazy from orbit_sdk.client.blocking import OrbitClient
 lazy from orbit_sdk.contrib.django.models import OutboxEntry
@@ -85,6 +86,14 @@ class ProjectTasks:
         if name not in self._options or self._options[name][0] is not task:
             self._options[name] = (task, options_of(task, self.backend))
         return self._options[name][1]
+
+    def check_decorators(self) -> None:
+        """Raise ConfigError for a scheduled task whose runs would skip one of its decorators."""
+        for task in self.tasks.values():
+            if options_of(task, self.backend).schedule:
+                refuse_outer_decorator(task.func, "@task", task)
+        for app in self.apps:
+            schedules.check_decorators(app)
 
     def register(self, handlers: Handlers) -> None:
         register(handlers, self.backend.alias)

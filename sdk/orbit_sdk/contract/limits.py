@@ -18,6 +18,7 @@ ERROR_MESSAGE_LENGTH_MAX = 4096
 PROGRESS_MESSAGE_LENGTH_MAX = 1000
 LOG_BYTES_MAX = 64 * KIB  # per attempt; the oldest lines are dropped first
 NAME_LENGTH_MAX = 128
+ID_AS_QUEUE_NAME = "must not be 32 lower-case hex digits, because such a text counts as an ID"
 HORIZON_MS_MAX = 315_360_000_000  # 3,650 days: the longest delay or time until a deadline
 HOLD_MS_MAX = 86_400_000  # of a hold on a queue or fairness key
 PLAN_INTERVAL_MS_MAX = 31_622_400_000  # 366 days

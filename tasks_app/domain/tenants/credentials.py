@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Final, NamedTuple
 
-from django.db.models import QuerySet
+from django.db.models import Exists, OuterRef, QuerySet
 
 from tasks_app import ids
 from tasks_app.databases.dialect import Query, placeholders
@@ -33,7 +33,7 @@ from tasks_app.errors import (
 )
 from tasks_app.instants import US_PER_SECOND, from_datetime, to_datetime
 from tasks_app.limits import CREDENTIAL_NAME_LENGTH_MAX
-from tasks_app.models import ActorKind, Credential, CredentialQueue, Namespace, Queue
+from tasks_app.models import ActorKind, AuditEntry, Credential, CredentialQueue, Namespace, Queue
 from tasks_app.observability import telemetry
 from tasks_app.observability.telemetry import TokenOwner
 from tasks_app.runtime.hints import Hint, HintKind, publish
@@ -285,6 +285,7 @@ def issue_credential(
     credential_id: str | None = None,
     name: str = "",
     token: str | None = None,
+    is_successor: bool = False,
 ) -> IssuedCredential:
     """Creates a credential. Its token is not stored, so only the result has it.
 
@@ -299,6 +300,8 @@ def issue_credential(
     if len(name) > CREDENTIAL_NAME_LENGTH_MAX:
         reason = f"must be at most {CREDENTIAL_NAME_LENGTH_MAX} characters"
         raise InvalidArgument.field("name", reason, maximum=CREDENTIAL_NAME_LENGTH_MAX)
+    if name == DERIVED_NAME and token is None and not is_successor:
+        raise InvalidArgument.field("name", "is reserved for the credentials that a Django project creates for itself")
     if expires_in_seconds is not None:
         expires_at = _end_after(tx, expires_in_seconds)
     token = token or TOKEN_MARK + secrets.token_urlsafe(TOKEN_BYTES)
@@ -349,7 +352,11 @@ def derived_credentials(namespace_id: str) -> QuerySet[Credential]:
     named = Credential.objects.filter(namespace_id=namespace_id, name=DERIVED_NAME)
     # Earlier releases could rotate a derived credential. Its successor has the same name, but a random token.
     successors = named.exclude(rotated_to=None).values("rotated_to")
-    return named.exclude(pk__in=successors)
+    # They also let an operator choose this name.
+    issued_by_operator = AuditEntry.objects.filter(
+        object_id=OuterRef("pk"), action="credential.issue", actor_kind=ActorKind.USER
+    )
+    return named.exclude(pk__in=successors).exclude(Exists(issued_by_operator))
 
 
 def is_derived(credential: Credential) -> bool:
@@ -389,6 +396,7 @@ def rotate_credential(
         expires_at=new_ends_at,
         actor=actor,
         name=old.name,
+        is_successor=True,
     )
     # The overlap is at least a microsecond, because a constraint requires a credential to expire after its creation.
     ends_at = to_datetime(tx.now_us + max(1, overlap_seconds * US_PER_SECOND))

@@ -16,6 +16,7 @@ from msgspec.structs import asdict, astuple, replace
 
 from tasks_app import ids, limits
 from tasks_app.contract.declarations import Fault, Message, Name, between, choice, doc, printable_fault, value_faults
+from tasks_app.contract.limits import ID_AS_QUEUE_NAME
 from tasks_app.contract.task_fields import Priority
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction, run_insert_transaction, run_transaction
 from tasks_app.domain import audit
@@ -150,6 +151,9 @@ def create_in(tx: Tx, namespace_id: str, settings: QueueSettings, *, actor: Acto
         raise AlreadyExists.about(
             "name", "is taken", "a queue with this name already exists", queue_id=namesake.queue_id
         )
+    # This comes last, because a queue that an earlier release has created under such a name keeps it.
+    if ids.is_id(settings.name):
+        raise InvalidArgument.field("name", ID_AS_QUEUE_NAME)
     queue = Queue.objects.create(
         queue_id=ids.new_id(tx.now_us),
         namespace=namespace,

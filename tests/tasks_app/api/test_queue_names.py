@@ -4,6 +4,9 @@ from typing import Any
 
 import pytest
 
+from orbit_sdk import InvalidArgument
+from orbit_sdk.testing import InMemoryOrbit
+from tasks_app.models import Queue
 from tests.support.in_turn import in_turn
 from tests.tasks_app.api.callers import Caller
 
@@ -65,6 +68,28 @@ def test_a_malformed_id_or_both_members_refuse_the_whole_batch(caller: Caller, m
 def test_the_queue_of_another_tenant_is_not_found_by_name(mail: str, foreign_caller: Caller):
     foreign_caller.post("/v1/tasks", named(foreign_caller), key="k").expect(404)
     foreign_caller.get("/v1/queues/mail%20%C3%A9").expect(404)
+
+
+def test_a_new_queue_cannot_have_a_name_that_counts_as_an_id(caller: Caller):
+    error = caller.post("/v1/queues", {"name": "0a" * 16}).expect(400).json["error"]
+    with pytest.raises(InvalidArgument) as simulated:
+        InMemoryOrbit().create_queue("0a" * 16)
+
+    assert fields(error) == ["name"]
+    assert "counts as an ID" in error["message"] and error["message"] in str(simulated.value)
+    for name in ("0a" * 16 + "0", "0A" * 16):
+        caller.post("/v1/queues", {"name": name}).expect(201)
+        caller.get(f"/v1/queues/{name}").expect(200)
+
+
+def test_a_queue_that_already_has_such_a_name_keeps_working(caller: Caller, mail: str):
+    name = "0a" * 16
+    Queue.objects.filter(pk=mail).update(name=name)
+
+    assert caller.post("/v1/queues", {"name": name}).expect(409).json["error"]["details"][0]["queue_id"] == mail
+    assert [queue["queue_id"] for queue in caller.items(f"/v1/queues?name={name}")] == [mail]
+    caller.call("PATCH", f"/v1/queues/{mail}", {"revision": "1", "max_running": 1}).expect(200)
+    caller.submitted(queue_id=mail)
 
 
 def test_paths_and_the_list_of_queues_take_a_name(caller: Caller, mail: str):

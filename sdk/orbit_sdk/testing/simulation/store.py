@@ -20,7 +20,7 @@ from orbit_sdk.contract.idempotency_keys import different_options, is_workflow_k
 from orbit_sdk.contract.limits import EndingKind
 from orbit_sdk.contract.outbox.rows import Position
 from orbit_sdk.encoding.jsoncodec import Numbers, canonical, decode
-from orbit_sdk.encoding.names import reference_of
+from orbit_sdk.encoding.names import is_id, reference_of
 from orbit_sdk.encoding.text_forms import format_instant, parse_instant
 from orbit_sdk.encoding.wire import without_none
 from orbit_sdk.models.events import Event
@@ -33,6 +33,7 @@ from orbit_sdk.testing.simulation.submissions import (
     Refused,
     call_digest_of,
     digest_of,
+    invalid,
     new_task,
     read_submission,
     resubmission_of,
@@ -117,6 +118,8 @@ class Store:
                 return again
             if queue.name == name:
                 raise Refused("ALREADY_EXISTS", "the object already exists", field="name", queue_id=queue.queue_id)
+        if is_id(name):
+            raise invalid("name", limits.ID_AS_QUEUE_NAME)
         queue = QueueRow(secrets.token_hex(16), name, self.now(), self.now(), **settings)
         self.queues[queue.queue_id] = queue
         return queue

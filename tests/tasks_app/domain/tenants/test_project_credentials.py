@@ -9,10 +9,16 @@ from django.core.management import CommandError, call_command
 
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain import audit
-from tasks_app.domain.tenants.credentials import authenticate, revoke_credential, rotate_credential
+from tasks_app.domain.tenants.credentials import (
+    IssuedCredential,
+    authenticate,
+    issue_credential,
+    revoke_credential,
+    rotate_credential,
+)
 from tasks_app.domain.tenants.projects import renewal, set_up_project
-from tasks_app.errors import FailedPrecondition, Unauthenticated
-from tasks_app.models import Credential
+from tasks_app.errors import FailedPrecondition, InvalidArgument, Unauthenticated
+from tasks_app.models import ActorKind, Credential, Namespace
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.database, pytest.mark.usefixtures("transactional_db")]
@@ -103,6 +109,32 @@ def test_a_rotation_under_an_earlier_release_is_not_undone():
     start_node("new")
 
     assert (expires("old"), expires(successor.token)) == (True, False)
+
+
+def issue_as_operator(name: str) -> IssuedCredential:
+    options = {"actions": ["tasks:read"], "queue_ids": None, "actor": audit.Actor(ActorKind.USER, "ada")}
+    namespace_id = Namespace.objects.get().pk
+    return run_transaction(lambda tx: issue_credential(tx, namespace_id=namespace_id, name=name, **options))
+
+
+def test_an_operator_cannot_take_the_name_of_the_projects_credentials():
+    start_node("key")
+
+    with pytest.raises(InvalidArgument, match="name: is reserved"):
+        issue_as_operator("manage.py orbit")
+
+
+def test_an_operators_credential_that_already_has_that_name_stays_an_ordinary_one():
+    start_node("old")
+    issued = issue_as_operator("mine")
+    Credential.objects.update(name="manage.py orbit")
+
+    start_node("new")
+    assert (expires("old"), expires(issued.token)) == (True, False)
+
+    successor = run_transaction(lambda tx: rotate_credential(tx, issued.credential_id, overlap_seconds=9, actor=ACTOR))
+    start_node("new")
+    assert not expires(successor.token)
 
 
 def test_another_policy_is_refused():

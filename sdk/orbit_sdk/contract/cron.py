@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime, tzinfo
 from functools import cache, lru_cache
-from typing import Final
+from typing import Final, NamedTuple
 from zoneinfo import ZoneInfo, available_timezones
 
 from cronsim import CronSim, CronSimError
@@ -24,18 +24,66 @@ MONTHS: Final = (
     *("JANUARY", "FEBRUARY", "MARCH", "APRIL", "MAY", "JUNE"),
     *("JULY", "AUGUST", "SEPTEMBER", "OCTOBER", "NOVEMBER", "DECEMBER"),
 )
+_START: Final = datetime(2000, 1, 1, tzinfo=UTC)
 _RANGE: Final = re.compile(r"(?P<first>\w+)-(?P<last>\w+)(?:/(?P<step>0*[1-9]\d*))?")
+# By cronsim's name for each field, in their order.
+_FIELD_RULES: Final = {
+    "minute": "0 to 59",
+    "hour": "0 to 23",
+    "day-of-month": "days that exist in the chosen months, L for the last day, or LW for the last weekday",
+    "month": "1 to 12 or JAN to DEC",
+    "day-of-week": "0 to 7 or SUN to SAT, 4L for the last Thursday of the month, or 4#2 for the second",
+}
+
+
+class CronValues(NamedTuple):
+    """The values that an expression's fields match. Weekdays count from 0 for Monday, as in `datetime`."""
+
+    minutes: set[int]
+    hours: set[int]
+    days: set[int]
+    has_last_day: bool
+    has_last_weekday: bool
+    months: set[int]
+    weekdays: set[int]
+    nth_weekdays: set[tuple[int, int]]  # a weekday and its number in the month, which is -1 for the last
+    needs_both_days: bool  # whether a date must match both day fields, and not only one
 
 
 def check_cron(expression: str) -> None:
     if len(expression) > LENGTH_MAX:
         raise ValueError(f"must be at most {LENGTH_MAX} characters long")
     try:
-        first = next(times_after(expression, datetime(2000, 1, 1, tzinfo=UTC)), None)
+        first = next(times_after(expression, _START), None)
     except CronSimError as error:
-        raise ValueError(f"is not a cron expression: {error}") from None
+        raise ValueError(f"is not a cron expression: {_explained(error, expression)}") from None
     if first is None:
         raise ValueError("never matches any date")
+
+
+def _explained(error: CronSimError, expression: str) -> str:
+    for (name, rule), field in zip(_FIELD_RULES.items(), expression.split(), strict=False):
+        if str(error) == f"Bad {name}":
+            return f"the {name} field {field!r} is not valid; use {rule}"
+    return str(error)
+
+
+def values_of(expression: str) -> CronValues:
+    minute, hour, day, month, weekday = standard_form(expression).split()
+    # The months are read apart, because cronsim can refuse a day that they lack.
+    fields, months = (CronSim(text, _START) for text in (f"{minute} {hour} {day} * {weekday}", f"* * * {month} *"))
+    nth_weekdays = {item for item in fields.weekdays if isinstance(item, tuple)}
+    return CronValues(
+        minutes=fields.minutes,
+        hours=fields.hours,
+        days=fields.days - {CronSim.LAST, CronSim.LAST_WEEKDAY},
+        has_last_day=CronSim.LAST in fields.days,
+        has_last_weekday=CronSim.LAST_WEEKDAY in fields.days,
+        months=months.months,
+        weekdays={(number - 1) % 7 for number in fields.weekdays if isinstance(number, int)},
+        nth_weekdays={((number - 1) % 7, -1 if nth == CronSim.LAST else nth) for number, nth in nth_weekdays},
+        needs_both_days=day.startswith("*") or weekday.startswith("*"),
+    )
 
 
 def times_after(expression: str, moment: datetime) -> Iterator[datetime]:

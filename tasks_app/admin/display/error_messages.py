@@ -52,6 +52,8 @@ MESSAGES: Final = (
     gettext_noop("an application with this name already exists"),
     gettext_noop("a namespace with this name already exists"),
     gettext_noop("a queue with this name already exists"),
+    gettext_noop("name: must not be 32 lower-case hex digits, because such a text counts as an ID"),
+    gettext_noop("name: is reserved for the credentials that a Django project creates for itself"),
     gettext_noop("the namespace has %(count)s queues and the limit is %(most)s; use an existing queue"),
     gettext_noop("the queue has %(count)s keys with exceptions and the limit is %(most)s; reset other keys first"),
     gettext_noop("the task was replayed, so it is no longer a dead letter"),

@@ -6,6 +6,7 @@ Each child has the same idempotency key in every attempt. Orbit answers with a c
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -29,7 +30,7 @@ from orbit_sdk.errors import (
     PermissionDenied,
 )
 from orbit_sdk.models.batches import BatchItem, BatchItemResult
-from orbit_sdk.models.tasks import Accepted, SubmitTask, Task, TaskSummary
+from orbit_sdk.models.tasks import Accepted, RetryPolicy, SubmitTask, Task, TaskSummary
 from orbit_sdk.states import Policy
 from orbit_sdk.worker.workflows import full_errors
 lazy from orbit_sdk.client.blocking import OrbitClient
@@ -108,6 +109,10 @@ class ChildPublisher:
         try:
             return self._publish(key, task)
         except IdempotencyConflict:
+            if task.retry in (RetryPolicy.never(), RetryPolicy.on_request()):
+                # An earlier attempt may have run under 2.0.0, where `atomic` in DEFAULTS implied retries.
+                with suppress(IdempotencyConflict):
+                    return self._publish(key, replace(task, retry=RetryPolicy.safe()))
             if (task.handler, task.priority) not in self.declared_priorities:
                 raise
             # An earlier attempt may have run under a release before 1.6.0, which left out an App task's priority.

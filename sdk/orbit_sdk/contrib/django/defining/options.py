@@ -8,12 +8,15 @@ from typing import Any, Protocol
 
 from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.models.tasks import RetryPolicy
 from orbit_sdk.states import RetryMode
 from orbit_sdk.tasks.options import NAMES, TaskOptions
 
 # Two tasks with the same key or alias could not be told apart.
 _ONLY_FOR_ONE_TASK = ("key", "aliases")
 _NOT_IN_DEFAULTS = (*_ONLY_FOR_ONE_TASK, "schedule", "on_settled", "on_failure", "reconcile")
+_WITHOUT_RETRIES = TaskOptions(retry=RetryPolicy.never())
+_WITH_LISTED_RETRIES = TaskOptions(retry=RetryPolicy.on_request())
 
 
 class HasOptions(Protocol):
@@ -108,7 +111,7 @@ def _with_defaults(options: TaskOptions, defaults: TaskOptions, task: DjangoTask
     if options.debounce is not None:
         usable.pop("unique", None)
         usable.pop("sequence_key", None)
-    can_be_retried = merged.get("retry") or has_steps or merged.get("atomic")
+    can_be_retried = merged.get("retry") or has_steps or options.atomic
     if not can_be_retried:
         usable.pop("retry_on", None)
     if _retries_on_request(options) and not _retries_on_request(defaults):
@@ -117,7 +120,11 @@ def _with_defaults(options: TaskOptions, defaults: TaskOptions, task: DjangoTask
         usable.pop("timezone", None)
     if has_steps or is_async:
         usable.pop("process", None)
-    return options.over(defaults.without(defaults.given().keys() - usable.keys()))
+    completed = options.over(defaults.without(defaults.given().keys() - usable.keys()))
+    if completed.atomic and not can_be_retried:
+        # A task's own `atomic` says that it is safe to repeat. A default also covers those that charge a card.
+        return completed.over(_WITHOUT_RETRIES if options.retry_on is None else _WITH_LISTED_RETRIES)
+    return completed
 
 
 def _retries_on_request(options: TaskOptions) -> bool:

@@ -15,7 +15,7 @@ from orbit_sdk.app.handles import TaskHandle
 from orbit_sdk.app.sending import check_before_sending, in_thread, send, send_many, send_schedule_change
 from orbit_sdk.app.start_times import with_start_time
 from orbit_sdk.encoding.typed_writing import stored
-from orbit_sdk.encoding.values import marked, unmarked
+from orbit_sdk.encoding.values import copied, marked, unmarked
 from orbit_sdk.encoding.wire import check_key, without_none
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models.tasks import SubmitTask
@@ -240,13 +240,18 @@ def default_priority(task: AppTask[Any, Any]) -> int | None:
 class Signature:
     """A task with some or all of its arguments, for use in a flow.
 
-    The previous result is passed as the first argument unless the signature is `immutable`.
+    The previous result is passed as the first argument unless the signature is `immutable`. The arguments are copied,
+    so later changes to them have no effect.
     """
 
     task: AppTask[Any, Any]
     args: Sequence[Any] = ()
     kwargs: Mapping[str, Any] = field(default_factory=dict)
     immutable: bool = False
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "args", copied(self.args))
+        object.__setattr__(self, "kwargs", copied(self.kwargs))
 
     def part(self, priority_of: PriorityOf = default_priority, *, inherits_key: bool = False) -> dict[str, Any]:
         """Return the signature as JSON. With `inherits_key`, the flow's fairness key replaces its own."""

@@ -6,6 +6,7 @@ Decimals are marked. Tuples, frozendicts and enum members cannot be, so they are
 import inspect
 import typing
 from collections.abc import Callable, Mapping, Sequence
+from copy import deepcopy
 from decimal import Decimal
 from enum import Enum
 from types import GenericAlias, NoneType, UnionType
@@ -13,6 +14,14 @@ from typing import Any
 
 from orbit_sdk.encoding.jsoncodec import DEPTH_MAX, MarkedDecimal
 from orbit_sdk.encoding.signatures import class_annotations, signature_of
+
+
+def copied[T](value: T) -> T:
+    """Return a deep copy of an argument that is sent later, because its caller may change or reuse the object."""
+    try:
+        return deepcopy(value)
+    except TypeError, RecursionError:  # Such a value cannot be sent, and the encoder's error says why.
+        return value
 
 
 def marked(value: Any) -> Any:

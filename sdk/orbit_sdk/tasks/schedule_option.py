@@ -8,6 +8,7 @@ from zoneinfo import ZoneInfo
 
 from orbit_sdk.contract import cron
 from orbit_sdk.encoding.names import checked_name
+from orbit_sdk.encoding.values import copied
 from orbit_sdk.errors import ConfigError
 
 INTERVAL_MIN, INTERVAL_MAX = timedelta(seconds=1), timedelta(days=366)
@@ -36,6 +37,8 @@ class Schedule:
             raise ConfigError(f"a schedule's kwargs must be a dict, not {type(self.kwargs).__name__}")
         if self.timezone is not None:
             checked_time_zone(self.timezone, "timezone")
+        object.__setattr__(self, "args", copied(self.args))
+        object.__setattr__(self, "kwargs", copied(self.kwargs))
 
 
 def checked_schedule(value: object, name: str) -> str | timedelta | tuple[Schedule, ...]:

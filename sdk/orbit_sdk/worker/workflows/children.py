@@ -10,6 +10,7 @@ from typing import Any, Protocol, TypedDict
 
 from orbit_sdk.contract.gathers import key_prefix
 from orbit_sdk.encoding.typed_marks import unwrapped
+from orbit_sdk.encoding.values import copied
 from orbit_sdk.errors import IdempotencyConflict, InvalidRequest
 from orbit_sdk.models.debounce import Debounce
 from orbit_sdk.models.tasks import Accepted, RetryPolicy, SequenceOnFailure, SubmitTask, Task, checked_tags
@@ -63,7 +64,7 @@ def build_child(parent: Parent, handler: str | TaskDefinition, payload: Any, opt
     if isinstance(handler, str):
         if options.get("args") or options.get("kwargs"):
             raise TypeError(f"args and kwargs are for tasks of an App: pass a payload to the handler {handler!r}")
-        child = SubmitTask(queue=parent.task.queue_id, handler=handler, payload=payload)
+        child = SubmitTask(queue=parent.task.queue_id, handler=handler, payload=copied(payload))
     else:
         publisher = parent._require_publisher()
         args = _arguments(getattr(handler, "name", "a child"), payload, options)
@@ -151,7 +152,11 @@ def adopt(parent: Parent, children: Iterable[SubmitTask]) -> list[SubmitTask]:
         if child.sequence_key is not None and child.sequence_key == parent.task.sequence_key:
             reason = "must differ from that of this task, because each would wait for the other"
             raise InvalidRequest(f"children[{number}].sequence_key", reason)
-        adopted.append(replace(child, parent_task_id=task_id, parent_fencing_token=parent.fencing_token))
+        # A generator may reuse the payload's objects for its next child. `build_child` has made its own copy.
+        payload = copied(child.payload) if child.parent_task_id is None else child.payload
+        adopted.append(
+            replace(child, payload=payload, parent_task_id=task_id, parent_fencing_token=parent.fencing_token)
+        )
     return adopted
 
 

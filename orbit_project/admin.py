@@ -18,6 +18,7 @@ from django_otp.plugins.otp_totp.models import TOTPDevice
 from unfold.admin import ModelAdmin
 from unfold.forms import AdminPasswordChangeForm, UserChangeForm, UserCreationForm
 
+from orbit_project.operators_site.permission_labels import permission_label
 from tasks_app.admin.access import application_ids
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.forms.actions import STALE
@@ -72,8 +73,7 @@ class GlobalAdmin(admin.ModelAdmin):
         if picker is not None:
             granted = getattr(obj, self.permissions_field).all() if obj else Permission.objects.none()
             picker.queryset = picker.queryset.filter(_effective_permissions() | Q(pk__in=granted))
-            # Django's label begins with the app's name, which leaves no room for the permission's own.
-            picker.label_from_instance = lambda permission: f"{permission.content_type.name} | {permission.name}"
+            picker.label_from_instance = permission_label
         # The form saves every field, so an old one would restore the access that somebody has revoked since.
         is_stale = obj is not None and request.method == "POST" and request.POST.get("seen") != _seen(obj)
         return _refusing(form) if is_stale else form

@@ -19,7 +19,7 @@ from lifecycle_app.states import DisplayStatus, IntentState
 from tasks_app.admin.access import filter_by_tenant
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.dashboard import index
-from tasks_app.admin.display import columns
+from tasks_app.admin.display import columns, error_messages
 from tasks_app.domain.operators.rights import Operator, Right
 
 index.add_tile(
@@ -32,11 +32,18 @@ index.add_tile(
     is_optional=True,
 )
 unknown_badge = index.badge_of("intents")
-# This tuple only makes `makemessages` find the domain's error messages, so each must match its wording exactly.
-REFUSALS = (
+# Each must match the domain's wording exactly.
+error_messages.register(
     gettext_noop("no such operation"),
     gettext_noop("no other storage node of the namespace is connected"),
     gettext_noop("no upstream is configured"),
+    gettext_noop("lookup: Orbit cannot connect to the upstream"),
+    gettext_noop("lookup: the upstream did not send a complete response"),
+    gettext_noop("lookup: the upstream responded with status %(status)s"),
+    gettext_noop("lookup: the upstream's response is not valid"),
+    gettext_noop("lookup: the upstream's response is for a different gid"),
+    gettext_noop("too many operations are waiting for the upstream; nothing was submitted"),
+    gettext_noop("the operation has changed since it was read"),
     gettext_noop("the operation has no failed deletion to retry"),
 )
 _TONES = {IntentState.SUBMITTED: "success", IntentState.UNKNOWN: "warning", IntentState.DELETE_PENDING: "warning"}

@@ -45,7 +45,13 @@ _TYPES: Final[dict[str, tuple[str, str | Coalesce]]] = {
     "worker_session": ("workers_app.WorkerSession", "worker_name"),
 }
 # The labels of the object types that have no admin page.
-_OTHER_TYPES: Final = {"database": _("Database"), "operator": _("Operator")}
+_OTHER_TYPES: Final = {
+    "database": _("Database"),
+    "export": _("Export"),
+    "operation": _("operation"),
+    "operator": _("Operator"),
+    "user": _("User"),
+}
 
 Reference = tuple[str, str]  # object type, ID
 
@@ -176,5 +182,5 @@ def about_named(request: HttpRequest, name: str) -> list[Q]:
 
 def type_label(object_type: str) -> str:
     if object_type not in _TYPES:
-        return str(_OTHER_TYPES.get(object_type, capfirst(object_type)))
+        return str(capfirst(_OTHER_TYPES.get(object_type, object_type)))
     return str(capfirst(apps.get_model(_TYPES[object_type][0])._meta.verbose_name))

@@ -30,6 +30,7 @@ from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operators import rights
 from tasks_app.errors import FailedPrecondition, NotFound, PermissionDenied
 from tasks_app.models import AuditEntry
+from tasks_app.outbound import CallFault, CallResult
 from tests.lifecycle_app.site import GID, Site, alive, failure, progress
 from tests.support.in_turn import in_turn
 from tests.tasks_app.factories import make_tenant
@@ -334,6 +335,28 @@ class TestDeciding:
         with translation.override(language):
             form = form_of(intent)
         assert words in text(client.post(decide_address(intent, Decision.REASSIGN), form))
+
+    @pytest.mark.parametrize(
+        "answer",
+        [
+            {"fault": CallFault.NOT_CONNECTED},
+            {"fault": CallFault.TIMED_OUT},
+            {"status": 503},
+            {"status": 200, "body": b"[]"},
+            {"status": 200, "body": b'{"gid": 1}'},
+        ],
+        ids=str,
+    )
+    def test_a_failed_lookup_is_explained_in_chinese(self, site: Site, operator: User, intent, monkeypatch, answer):
+        result = CallResult(**{"status": None, "body": b"", "fault": None, "elapsed_ms": 1} | answer)
+        monkeypatch.setattr("lifecycle_app.upstream.call_once", lambda *args, **kwargs: result)
+        with translation.override("zh-hans"):
+            form = form_of(intent, checked=None)
+
+        response = client_of(operator, language="zh-hans").post(decide_address(intent, Decision.LOOKUP), form)
+
+        (error,) = response.context["form"].non_field_errors()
+        assert "上游" in error and not re.search("upstream|lookup", error)
 
     def test_an_unknown_decision_is_not_found(self, site: Site, client, intent):
         address = decide_address(intent, Decision.LOOKUP).replace("lookup", "forget")

@@ -56,6 +56,26 @@ MESSAGES: Final = (
     gettext_noop("name: is reserved for the credentials that a Django project creates for itself"),
     gettext_noop("the namespace has %(count)s queues and the limit is %(most)s; use an existing queue"),
     gettext_noop("the queue has %(count)s keys with exceptions and the limit is %(most)s; reset other keys first"),
+    gettext_noop(
+        "the namespace has %(count)s plans that are not paused and the limit is %(most)s; "
+        "pause one, or have the operator raise max_plans"
+    ),
+    gettext_noop(
+        "the namespace has %(count)s paused plans and the limit is %(most)s; "
+        "reuse one by adding a version, or have the operator raise max_plans"
+    ),
+    gettext_noop("the plan has %(count)s versions and the limit is %(most)s; pause it and create a new plan"),
+    gettext_noop(
+        "the task has %(count)s signals and the limit is %(most)s; send this signal again when the task waits for it"
+    ),
+    gettext_noop(
+        "the task's signals would exceed the limit of %(most)s bytes; send this signal again when the task waits for it"
+    ),
+    gettext_noop("the results of a task's steps must not exceed %(most)s bytes in total"),
+    gettext_noop("the task has not received this signal"),
+    gettext_noop("the task has no open step with that name"),
+    gettext_noop("another operator has corrected a step of the task"),
+    gettext_noop("the task has started since it was selected"),
     gettext_noop("the task was replayed, so it is no longer a dead letter"),
     gettext_noop("the credential was already replaced by credential %(credential)s"),
     gettext_noop(
@@ -92,9 +112,16 @@ _JSON_FAULTS: Final = (
     gettext_noop("Unterminated string starting at"),
     gettext_noop("Invalid control character at"),
 )
-_PATTERNS: Final = {
-    sentence: re.compile(re.sub(r"%\\\((\w+)\\\)s", r"(?P<\1>.+?)", re.escape(sentence))) for sentence in MESSAGES
-}
+_PATTERNS: Final[dict[str, re.Pattern[str]]] = {}
+
+
+def register(*sentences: str) -> None:
+    """Adds the messages of an app's domain."""
+    for sentence in sentences:
+        _PATTERNS[sentence] = re.compile(re.sub(r"%\\\((\w+)\\\)s", r"(?P<\1>.+?)", re.escape(sentence)))
+
+
+register(*MESSAGES)
 
 
 def explain(error: OrbitError) -> str:

@@ -110,12 +110,17 @@ def _deliver(ledger: Ledger, row: TaskRow, name: str, payload: str) -> None:
 
 def _require_room_for_early_signal(task_steps: steps.TaskSteps, added_bytes: int) -> None:
     """Limits the signals that the task does not wait for yet, to keep room in the frame for steps and awaited ones."""
-    advice = "send this signal again when the task waits for it"
     count = task_steps.counts[StepState.SIGNAL]
     if count >= SIGNALS_MAX:
-        message = f"the task has {count} signals and the limit is {SIGNALS_MAX}; {advice}"
+        message = (
+            f"the task has {count} signals and the limit is {SIGNALS_MAX}; "
+            "send this signal again when the task waits for it"
+        )
         raise limit_reached("signals", message, maximum=SIGNALS_MAX, current=count)
     used_bytes = steps.bytes_of_signals(task_steps.tx, task_steps.row.task_id) if count else 0
     if used_bytes + added_bytes > SIGNALS_BYTES_MAX:
-        message = f"the task's signals would exceed the limit of {SIGNALS_BYTES_MAX} bytes; {advice}"
+        message = (
+            f"the task's signals would exceed the limit of {SIGNALS_BYTES_MAX} bytes; "
+            "send this signal again when the task waits for it"
+        )
         raise limit_reached("signal_bytes", message, maximum=SIGNALS_BYTES_MAX, current=used_bytes)

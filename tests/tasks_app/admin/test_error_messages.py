@@ -9,8 +9,9 @@ from django.utils import translation
 from tasks_app import errors
 from tasks_app.admin.display import error_messages
 from tasks_app.errors import FailedPrecondition, InvalidArgument, OrbitError, QueueFull
+from tasks_app.models import Namespace
 from tests.tasks_app.admin.world import World, address, send, text
-from tests.tasks_app.factories import change_queue
+from tests.tasks_app.factories import change_queue, signal
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -48,6 +49,31 @@ def test_the_errors_of_a_url_and_of_json_are_translated(world: World, client_of)
         assert not re.search("must|Expecting", error)
 
 
+def test_limits_are_explained_in_the_readers_language(world: World, client_of, monkeypatch):
+    client, paused, waiting = client_of("admin", language="zh-hans"), world.plan(paused=True), world.waiting()
+    Namespace.objects.update(max_plans=0)
+    monkeypatch.setattr("tasks_app.domain.workflows.signals.SIGNALS_MAX", 0)
+
+    assert "上限为 0" in text(send(client, "plan.resume", paused))
+    with pytest.raises(FailedPrecondition) as too_many:
+        signal(world.tenant, waiting.pk, "early", "1")
+    assert not re.search("[a-z]", in_chinese(too_many.value))
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        "the plan has 100 versions and the limit is 100; pause it and create a new plan",
+        "the namespace has 9 paused plans and the limit is 9; reuse one by adding a version, or have the operator raise"
+        " max_plans",
+        "the task's signals would exceed the limit of 9 bytes; send this signal again when the task waits for it",
+        "the results of a task's steps must not exceed 9 bytes in total",
+    ],
+)
+def test_other_limits_have_a_translation(message: str):
+    assert not re.search("[a-z]", in_chinese(FailedPrecondition(message)))
+
+
 def test_states_in_a_sentence_are_those_of_the_site():
     error = FailedPrecondition("a task that is RUNNING cannot be replayed")
     assert in_chinese(error) == "任务处于“运行中”状态，不能重放"
@@ -74,6 +100,7 @@ def test_the_domain_still_says_what_is_listed():
         [ROOT / "tasks_app/wire/strict_json.py", ROOT / "tasks_app/contract/limits.py"],
     )
     source = " ".join(path.read_text(encoding="utf-8") for found in places for path in found)
+    source = re.sub(r'"\n\s+f?"', "", source)  # Joins the parts of a long string.
     for sentence in error_messages.MESSAGES:
         _, _, reason = sentence.rpartition(": ") if re.match(r"(%\(field\)s|\w+): ", sentence) else ("", "", sentence)
         for piece in re.split(r"%\(\w+\)s", reason):

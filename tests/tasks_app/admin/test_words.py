@@ -9,13 +9,15 @@ from pathlib import Path
 
 import pytest
 import unfold
+from django.contrib.auth.models import User
 from django.db import models
 from django.test import Client
 from django.urls import reverse
 from django.utils import translation
 
 from tasks_app import errors
-from tests.tasks_app.admin.world import World, pages
+from tasks_app.admin.audit import type_label
+from tests.tasks_app.admin.world import World, pages, text
 
 ROOT = Path(__file__).resolve().parents[3]
 CODE = ("tasks_app/admin", "workers_app", "lifecycle_app", "orbit_project")
@@ -25,6 +27,7 @@ CATALOGS = (*SERVER_CATALOGS, "sdk/orbit_sdk/contrib/django/locale")
 MARKERS = {"_", "gettext", "gettext_lazy", "gettext_noop", "ngettext", "ngettext_lazy", "pgettext", "pgettext_lazy"}
 CONTEXT_SEPARATOR = "\x04"
 THEME = ("Light", "Dark", "System", "Filters", "Apply Filters", "Reset filters", "Type to search", "Next", "Previous")
+THEME += ("Available shortcuts", "Navigate", "Select", "Nothing matched your search", "Run the selected action")
 ONLY_IN_OLDEST_THEME = {
     *("Expand row", "Loading more results...", "More actions", "No recent searches", "Select all rows"),
     "No results matching your query",
@@ -71,6 +74,7 @@ def own_messages() -> frozenset[str]:
     found = {message for source in sources(CODE, ".py") if "gettext" in source for message in messages_in_code(source)}
     found |= {message for source in sources(TEMPLATES, ".html") for message in messages_in_template(source)}
     found |= {label for page in pages() for label in model_labels(page.model)}
+    found |= {str(name) for page in pages() for _codename, name in page.model._meta.permissions}
     return frozenset(found - {""})
 
 
@@ -81,7 +85,7 @@ def unused(messages: set[str]) -> set[str]:
     choices = {str(label) for enum in enums for label in enum.labels}
     theme_folder = (Path(unfold.__file__).parent,)
     theme = "".join(sources(theme_folder, ".html") + sources(theme_folder, ".py"))
-    remaining = messages - own_messages() - default_errors - choices
+    remaining = messages - own_messages() - default_errors - choices - {"- Select an option -"}  # Django's
     if version("django-unfold") != "0.91.0":
         remaining -= ONLY_IN_OLDEST_THEME
     return {one for one in remaining if not re.search(rf"""(trans|translate|_\() ?["']{re.escape(one)}["']""", theme)}
@@ -136,6 +140,26 @@ def test_models_and_their_fields_are_shown_in_the_active_language():
         english = model_labels(page.model)
         with translation.override("zh-hans"):
             assert not english & model_labels(page.model), page.model
+
+
+def test_pickers_are_in_the_language_of_the_user(world: World, client_of):
+    client = client_of("admin", language="zh-hans")
+    User.objects.update(is_superuser=True)
+    world.failed()
+
+    group_form, task_list = (text(client.get(f"/admin/{path}/")) for path in ("auth/group/add", "tasks_app/task"))
+
+    assert "任务 | 可以取消任务" in group_form and "任务 | 可以查看任务" in group_form
+    assert "任务 | Can" not in group_form and "| Can view" not in group_form
+    assert "- 请选择 -" in task_list and "Select an option" not in task_list
+
+
+@pytest.mark.parametrize("object_type", ["operation", "export", "user", "operator", "database"])
+def test_the_audit_log_names_each_type_of_object_in_chinese(object_type: str):
+    with translation.override("en"):
+        english = type_label(object_type)
+    with translation.override("zh-hans"):
+        assert type_label(object_type) != english
 
 
 def test_the_messages_of_the_theme_are_translated():

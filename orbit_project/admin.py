@@ -18,9 +18,9 @@ from django_otp.plugins.otp_totp.models import TOTPDevice
 from unfold.admin import ModelAdmin
 from unfold.forms import AdminPasswordChangeForm, UserChangeForm, UserCreationForm
 
-from orbit_project.operators_site.permission_labels import permission_label
 from tasks_app.admin.access import application_ids
 from tasks_app.admin.base import OrbitModelAdmin
+from tasks_app.admin.display.permission_labels import permission_label
 from tasks_app.admin.forms.actions import STALE
 from tasks_app.domain.operators.rights import Right
 from tasks_app.models import FairnessKey

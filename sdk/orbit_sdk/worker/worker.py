@@ -120,7 +120,7 @@ class Worker:
             self.credentials = self.credentials.for_running_node()
         # Called regularly by the event loop, to show a supervisor or a health check that it runs.
         self.on_beat: Callable[[Beat], None] = lambda beat: None
-        self._recycling: Recycling | None = None  # When a supervisor should replace this process; None without one.
+        self._recycling: Recycling | None = None  # None unless another process can replace this one.
         self._runtime: Runtime | None = None
         self._thread: threading.Thread | None = None
         self._failure: BaseException | None = None
@@ -335,6 +335,9 @@ class Worker:
     def __exit__(self, *error: object) -> None:
         self.close()
 
+    def _drain_within(self, seconds: float) -> None:
+        self._call_soon(lambda runtime: runtime.shutdown.drain_within(seconds))
+
     def _call_soon(self, action: Callable[[Runtime], None]) -> None:
         runtime = self._runtime
         if runtime is not None:
@@ -478,7 +481,7 @@ class ExtensibleWorker(Worker):
 
     def drain_within(self, seconds: float) -> None:
         """Drain for at most this long. Safe to call from any thread or a signal handler."""
-        self._call_soon(lambda runtime: runtime.shutdown.drain_within(seconds))
+        self._drain_within(seconds)
 
     @property
     def is_running(self) -> bool:

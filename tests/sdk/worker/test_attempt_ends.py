@@ -14,10 +14,12 @@ from opentelemetry import trace
 from orbit_sdk import Context, Fail, Retry, Unknown, Worker
 from orbit_sdk.worker import WorkerStuck
 from orbit_sdk.worker.running import stuck
+from orbit_sdk.worker.running.lasting_loop import lasting_loop
 from tests.sdk.fake_node import FakeNode
 from tests.sdk.worker.running import MakeWorker, run
 from tests.support import wire
 from tests.support.sdk.worker_programs import WITH_POOLS, program
+from tests.support.waiting import eventually
 
 
 class Unprintable(Exception):
@@ -222,6 +224,97 @@ def test_that_restart_waits_for_a_task_that_its_drain_would_interrupt(node: Fake
     assert node.report_of(long).outcome == "SUCCEEDED"
     with pytest.raises(WorkerStuck):
         worker.join(15)
+
+
+@pytest.mark.usefixtures("overdue")
+def test_a_worker_without_a_stand_in_takes_new_tasks_until_it_is_idle(node: FakeNode, release: threading.Event) -> None:
+    finish = threading.Event()
+    worker = Worker(node.url, "token", queues=[wire.QUEUE], concurrency=4)
+    worker.handler("hang")(lambda ctx, payload: release.wait(120))
+    worker.handler("upload")(lambda ctx, payload: finish.wait(120))
+    worker.handler("quick")(lambda ctx, payload: None)
+    worker.start()
+    upload = node.submit("upload")
+    hanging = node.submit("hang", attempt_timeout_ms=100, unique_key="u")
+
+    node.wait(lambda: node.attempts_in(wire.Renew).count(hanging) >= 5)
+    assert not node.of_kind(wire.Drain)
+    assert node.report_of(node.submit("quick")).outcome == "SUCCEEDED"
+    finish.set()
+
+    assert node.report_of(upload).outcome == "SUCCEEDED"
+    with pytest.raises(WorkerStuck):
+        worker.join(15)
+
+
+@pytest.mark.usefixtures("overdue")
+def test_a_worker_that_is_never_idle_restarts_in_the_end(
+    node: FakeNode, release: threading.Event, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("orbit_sdk.worker.stopping.blockages.IDLE_WAIT_SECONDS_MAX", 0.1)
+    worker = Worker(node.url, "token", queues=[wire.QUEUE], concurrency=4, drain_timeout=0)
+    worker.handler("hang")(lambda ctx, payload: release.wait(120))
+    worker.handler("busy")(lambda ctx, payload: node.wait(lambda: node.of_kind(wire.Drain)) and None)
+    worker.start()
+    busy = node.submit("busy")
+    node.submit("hang", attempt_timeout_ms=100, unique_key="u")
+
+    with pytest.raises(WorkerStuck):
+        worker.join(30)
+    assert node.report_of(busy).outcome == "SUCCEEDED"
+
+
+@pytest.mark.parametrize(
+    "cause", [pytest.param("threads", marks=pytest.mark.slow), "observers", "loop of App tasks", "loop of Django tasks"]
+)
+def test_no_restart_interrupts_a_healthy_task(
+    node: FakeNode, release: threading.Event, monkeypatch: pytest.MonkeyPatch, cause: str
+) -> None:
+    monkeypatch.setattr(stuck, "HANG_SECONDS", 0.2)
+    finish = threading.Event()
+    loops: list[asyncio.AbstractEventLoop] = []
+
+    async def block(ctx: Context, payload: Any) -> None:
+        release.wait(120)
+
+    async def freeze(ctx: Context, payload: Any) -> None:
+        loops.append(asyncio.get_running_loop())
+        await asyncio.to_thread(release.wait, 120)
+
+    def in_shared_loop(function: Any) -> Any:
+        return lambda ctx, payload: loop.run(lambda: function(ctx, payload), ctx.task)
+
+    loop = type(lasting_loop)()
+    monkeypatch.setattr("orbit_sdk.worker.stopping.blockages.lasting_loop", loop)
+    has_loop = cause.startswith("loop")
+    worker = Worker(node.url, "token", queues=[wire.QUEUE], concurrency=3 if has_loop else 2, drain_timeout=0)
+    worker.handler("upload")(lambda ctx, payload: finish.wait(120))
+    worker.handler("threads")(lambda ctx, payload: release.wait(120))
+    worker.handler("observers")(broken)
+    for name, function in {"freeze": freeze, "block": block}.items():
+        worker.handler(name)(in_shared_loop(function) if "Django" in cause else function)
+    monkeypatch.setattr(logging.getLogger("orbit_sdk.handler"), "filters", [lambda record: release.wait(120)])
+    worker.start()
+    upload = node.submit("upload")
+    if has_loop:
+        node.submit("freeze")
+        eventually(lambda: loops, 30)
+        lose_when_running(node, "block")
+    for _ in range(0 if has_loop else 3):
+        lose_when_running(node, cause) if cause == "threads" else node.report_of(node.submit(cause))
+
+    node.wait(lambda: node.of_kind(wire.Drain))
+    with pytest.raises(TimeoutError):
+        worker.join(1)
+    finish.set()
+
+    assert node.report_of(upload).outcome == "SUCCEEDED"
+    with pytest.raises(WorkerStuck):
+        worker.join(30)
+    release.set()
+    if cause == "loop of App tasks":  # The worker has stopped the loop, and its coroutines must not outlive the test.
+        eventually(lambda: not loops[0].is_running(), 30)
+        loops[0].run_until_complete(asyncio.wait(asyncio.all_tasks(loops[0])))
 
 
 @pytest.mark.parametrize("key", KEYS)

@@ -30,8 +30,9 @@ lazy from orbit_sdk.worker.running.background import in_background
 lazy from orbit_sdk.worker.stopping.exit_reports import process_exit
 lazy from orbit_sdk.worker.supervision.burst import Burst, share_name, take_shared_name
 lazy from orbit_sdk.worker.supervision.health import Health, serving_health
-lazy from orbit_sdk.worker.supervision.process import SupervisedProcess, restarting_when_stuck, run_unsupervised
+lazy from orbit_sdk.worker.supervision.process import SupervisedProcess, run_unsupervised
 lazy from orbit_sdk.worker.supervision.reloading import run_reloading, stop_with_reloader
+lazy from orbit_sdk.worker.supervision.restarts import Restarts
 lazy from orbit_sdk.worker.supervision.supervisor import ProcessOptions, Supervisor
 lazy from orbit_sdk.worker.worker import BACKGROUND_JOIN_SECONDS, Worker
 
@@ -78,6 +79,7 @@ def worker(
         raise Exit(run_reloading(command, Path.cwd(), {RELOADED: "1"}))
     # In a child of --reload, this starts a thread that drains the worker if the parent dies.
     stop_with_reloader()
+    restarts = Restarts(command)
     supervised = SupervisedProcess.attach(options)
     if supervised is not None:
         supervised.watch_supervisor()
@@ -105,15 +107,15 @@ def worker(
         unfinished = _run_as_child(supervised, task_worker, burst=burst)
     else:
         with (
-            restarting_when_stuck(command),
-            serving_health(health_addr) as health,
+            restarts.when_stuck(),
+            serving_health(None if restarts.is_stand_in else health_addr) as health,
             health.watching(worker=True, relay=False),
             _burst_of(task_worker, app, health) if burst else nullcontext() as burst_run,
         ):
             if options.need_supervisor:
                 _run_as_supervisor(task_worker, command, options.processes or 1, health, burst_run)
             else:
-                unfinished = _run_alone(task_worker, health, burst_run)
+                unfinished = _run_alone(task_worker, health, burst_run, restarts)
     if unfinished:
         raise Exit(ExitCode.REFUSED)
 
@@ -124,9 +126,11 @@ def _command_for_copies() -> list[str]:
     return [sys.executable, "-m", "orbit_sdk.cli", *sys.argv[1:]]
 
 
-def _run_alone(task_worker: Worker, health: Health, burst_run: Burst | None) -> int:
+def _run_alone(task_worker: Worker, health: Health, burst_run: Burst | None, restarts: Restarts) -> int:
     task_worker.on_beat = health.record_beat
-    if burst_run is not None:
+    if burst_run is None:
+        restarts.attach(task_worker)
+    else:
         task_worker.background.append(partial(burst_run.run, drain=task_worker.drain))
 
     def has_burst_ended() -> bool:

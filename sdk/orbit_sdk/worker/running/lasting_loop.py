@@ -44,6 +44,7 @@ class _History:
 @dataclass(eq=False)
 class _Run:
     name: str
+    task_id: str
     has_blocked: bool = False
     sockets: dict[int, int | None] = field(default_factory=dict)  # the inode of each socket it used, by descriptor
     subtasks: set[asyncio.Task[Any]] = field(default_factory=set)  # the asyncio tasks to cancel when it ends
@@ -80,7 +81,7 @@ class _LastingLoop:
         loop = self._enter(task)
         if loop is None:
             return asyncio.run(call())
-        return asyncio.run_coroutine_threadsafe(self._await(call, task.handler), loop).result()
+        return asyncio.run_coroutine_threadsafe(self._await(call, task), loop).result()
 
     def run_with_django[T](self, call: Call[T], task: OfferedTask) -> T:
         """Like `run`, but `sync_to_async` uses this thread, and so its database connections."""
@@ -91,12 +92,16 @@ class _LastingLoop:
             if loop is None:
                 result = sync.async_to_sync(call)()
             else:
-                result = sync.async_to_sync(self._await)(call, task.handler)
+                result = sync.async_to_sync(self._await)(call, task)
         return result
 
     def held_up_seconds(self) -> float:
         """Return for how long one attempt has blocked others."""
         return self._blocked_seconds if len(self._runs) > 1 else 0.0
+
+    def task_ids(self) -> set[str]:
+        """Return the tasks that run in the shared loop."""
+        return {run.task_id for run in self._runs.copy()}
 
     # -- In the attempt's thread
 
@@ -152,9 +157,9 @@ class _LastingLoop:
 
     # -- In the loop
 
-    async def _await[T](self, call: Call[T], name: str) -> T:
-        run = _Run(name)
-        history = self._histories[name]
+    async def _await[T](self, call: Call[T], task: OfferedTask) -> T:
+        run = _Run(task.handler, task.task_id)
+        history = self._histories[run.name]
         self._runs.add(run)
         self._needs_watching.set()
         self._entry.release()

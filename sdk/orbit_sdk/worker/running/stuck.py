@@ -5,6 +5,8 @@ them. Such a handler is *hopeless* once it has far outlasted its timeout (`hard_
 (`expires_at`). Only a restart then ends its task.
 """
 
+from collections.abc import Iterator
+
 from orbit_sdk.errors import OrbitError
 from orbit_sdk.worker.running.execution import KnownOutcome
 from orbit_sdk.worker.session.attempts import Attempt
@@ -26,6 +28,10 @@ class WorkerStuck(OrbitError):
     """The worker drained because handlers, their cleanup or an event loop stayed blocked. Only a restart helps."""
 
 
+def hopeless_at(attempt: Attempt) -> float:
+    return min(attempt.hard_deadline + AFTER_TIMEOUT_SECONDS, attempt.expires_at + AFTER_DEADLINE_SECONDS)
+
+
 class StuckHandlers:
     """Watches the handlers that were cancelled, to find those that do not stop."""
 
@@ -36,6 +42,9 @@ class StuckHandlers:
 
     def __len__(self) -> int:
         return len(self._stuck)
+
+    def __iter__(self) -> Iterator[Attempt]:
+        return iter(self._stuck)
 
     @property
     def watching(self) -> bool:
@@ -54,9 +63,7 @@ class StuckHandlers:
 
     def find_hopeless(self, now: float) -> Attempt | None:
         for attempt in self._stuck:
-            long_timed_out = now >= attempt.hard_deadline + AFTER_TIMEOUT_SECONDS
-            long_expired = now >= attempt.expires_at + AFTER_DEADLINE_SECONDS
-            if attempt.keeps_place and (long_timed_out or long_expired):
+            if attempt.keeps_place and now >= hopeless_at(attempt):
                 return attempt
         return None
 

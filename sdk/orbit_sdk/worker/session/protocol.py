@@ -445,7 +445,9 @@ class WorkerProtocol:
             return []
         report = lost("DRAIN_EXPIRED", "the task was still running when its worker shut down")
         requests = Requests()
-        messages = [self.profile.hello(1, self.session_id, may_start=False), requests.frame(worker_frames.Drain)]
+        messages = [self.profile.hello(1, self.session_id, may_start=False)]
+        if with_lease:  # Otherwise the drain would end at once, and the server would close the connection.
+            messages.append(requests.frame(worker_frames.Drain))
 
         def item_of(attempt: Attempt) -> worker_frames.FinishItem:
             return report.item(attempt.attempt_id, attempt.fencing_token)

@@ -9,9 +9,13 @@ from orbit_sdk.worker.receiving import OBSERVERS_BLOCKED, ActiveAttempts, Intake
 from orbit_sdk.worker.running import stuck
 from orbit_sdk.worker.running.lasting_loop import lasting_loop
 from orbit_sdk.worker.running.runners import Runners
+from orbit_sdk.worker.session.attempts import Attempt, Phase
 from orbit_sdk.worker.session.lease_clock import elapsed
 from orbit_sdk.worker.session.protocol import WorkerProtocol
 from orbit_sdk.worker.stopping.draining import Shutdown
+
+IDLE_WAIT_SECONDS_MAX = 600.0
+LONG_TASK_SECONDS = 30.0
 
 
 @dataclass(eq=False)
@@ -63,16 +67,44 @@ class BlockageMonitor:
         for attempt in stuck_handlers.newly_stuck(now):
             self._attempts.abandon(attempt)
             self._log_event("stuck", handler=attempt.task["handler"], **attempt.task_ids, stuck=len(stuck_handlers))
-            if self._attempts.run_in(attempt) is RunIn.COROUTINE and self._intake.is_loop_blocked:
-                # A new loop would not help, because the program's async clients and locks are bound to this one.
-                self._shutdown.drain_for_restart("a coroutine blocks the event loop of all coroutine handlers")
-        if stuck_handlers and lasting_loop.held_up_seconds() > stuck.GRACE_SECONDS:
-            self._shutdown.drain_for_restart("a task blocks the event loop of other async Django tasks")
         # One outage of another service can leave a stuck handler in every slot, which must not stop the worker.
         if len(stuck_handlers) > self._protocol.profile.concurrency:
             self._shutdown.replace_process(f"{len(stuck_handlers)} handlers did not stop after their attempts ended")
+        if stuck_handlers:
+            self._check_frozen_loops()
         # A *hopeless* handler runs long after its time limit, while the server keeps its task RUNNING for it.
         hopeless = stuck_handlers.find_hopeless(now)
-        # The worker can still run other tasks, so a long task is not interrupted for this restart.
-        if hopeless is not None and not self._shutdown.would_interrupt_long_task(now):
+        if hopeless is not None and self._is_good_time_to_restart(hopeless, now):
             self._shutdown.replace_process(f"{hopeless.task['handler']} still runs long after its time limit")
+
+    def _check_frozen_loops(self) -> None:
+        """A new loop would not help, because the program's async clients and locks are bound to the blocked one."""
+        attempts = self._attempts
+        running = self._running()
+        frozen = set()
+        reason = None
+        if lasting_loop.held_up_seconds() > stuck.GRACE_SECONDS:
+            reason = "a task blocks the event loop of other async Django tasks"
+            task_ids = lasting_loop.task_ids()
+            frozen |= {attempt for attempt in running if attempt.task["task_id"] in task_ids}
+        if self._intake.is_loop_blocked and any(attempts.run_in(each) is RunIn.COROUTINE for each in attempts.stuck):
+            reason = "a coroutine blocks the event loop of all coroutine handlers"
+            frozen |= {attempt for attempt in running if attempts.run_in(attempt) is RunIn.COROUTINE}
+        if reason is not None:
+            self._shutdown.replace_process(reason)
+            if frozen.issuperset(running):
+                self._shutdown.give_up_frozen_tasks(reason)
+
+    def _is_good_time_to_restart(self, hopeless: Attempt, now: float) -> bool:
+        """Without a replacement, a drain keeps new tasks waiting. So the worker continues until it is idle.
+
+        A busy one may never be. It settles for a time at which no long task runs, or the stuck task would never end.
+        """
+        running = self._running()
+        if self._shutdown.has_replacement or not running:
+            return True
+        has_long_task = any(now - attempt.started_at > LONG_TASK_SECONDS for attempt in running)
+        return now >= stuck.hopeless_at(hopeless) + IDLE_WAIT_SECONDS_MAX and not has_long_task
+
+    def _running(self) -> list[Attempt]:
+        return [attempt for attempt in self._protocol.slots if attempt.phase is Phase.RUNNING]

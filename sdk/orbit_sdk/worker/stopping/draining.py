@@ -1,7 +1,7 @@
 """Ends a worker's run: drains it, enforces the drain timeout, and hands over to a replacement process.
 
-`Stopping` decides, and `Shutdown` acts. `Recycling` has a supervised process's limits, and `Link` is the connection to
-the server. The *deadline* ends the drain timeout.
+`Stopping` decides, and `Shutdown` acts. `Recycling` has a process's limits and its way to get a replacement, and `Link`
+is the connection to the server. The *deadline* ends the drain timeout.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ from orbit_sdk.worker.receiving import ActiveAttempts
 from orbit_sdk.worker.running.runners import ProcessPools
 from orbit_sdk.worker.running.stuck import WorkerStuck
 from orbit_sdk.worker.running.system.memory import proportional_kib, resident_kib
-from orbit_sdk.worker.session.attempts import Attempt, Phase
+from orbit_sdk.worker.session.attempts import Attempt
 from orbit_sdk.worker.session.lease_clock import elapsed
 from orbit_sdk.worker.session.protocol import WorkerProtocol
 
@@ -28,6 +28,7 @@ OBSERVER_POLL_SECONDS = 0.2
 MEASURE_SECONDS = 1.0  # between two exact measurements of memory
 # How long a process may drain with free slots before its replacement starts alongside it.
 HANDOVER_SECONDS = 2.0
+FROZEN_SECONDS_MAX = 30.0  # for a blocked event loop to continue, even if the drain timeout is longer
 
 
 class Shutdown:
@@ -49,7 +50,7 @@ class Shutdown:
         self._attempts = attempts
         self._pools = pools
         self._drain_timeout = drain_timeout
-        self._recycling = recycling  # None unless this process has a supervisor.
+        self._recycling = recycling  # None unless another process can replace this one.
         self._log_event = log_event
         self._loop = asyncio.get_running_loop()
         self._interrupted: set[Attempt] = set()
@@ -65,16 +66,19 @@ class Shutdown:
             self._end_drain()
         if self._stopping.stop(elapsed()):
             self._begin_drain()
+        self._pass_on_stop()
 
     def drain(self) -> None:
         """Drain and exit. Unlike `stop`, a second call changes nothing."""
         if self._stopping.drain(elapsed()):
             self._begin_drain()
+        self._pass_on_stop()
 
     def drain_within(self, seconds: float) -> None:
         """Drain and exit, with a deadline that is at most `seconds` away."""
         self.drain()
         self._limit_drain(seconds)
+        self._pass_on_stop()
 
     async def wait_for_observers(self) -> None:
         """Wait until every lingering attempt has ended or hangs, but not beyond the deadline or after a crash."""
@@ -88,6 +92,10 @@ class Shutdown:
     def unfinished(self) -> set[Attempt]:
         """Return the attempts that the end of the drain interrupted, or whose outcomes are still unreported."""
         return self._interrupted.union(self._protocol.slots.unreported)
+
+    def _pass_on_stop(self) -> None:
+        if self._recycling is not None and self.drain_ends_at is not None:
+            self._recycling.pass_on_stop(max(0.0, self.drain_ends_at - elapsed()))
 
     def _begin_drain(self) -> None:
         seconds = self._drain_timeout
@@ -121,28 +129,28 @@ class Shutdown:
 
     # -- Replacing the process
 
+    @property
+    def has_replacement(self) -> bool:
+        """Whether another process can take new tasks while this one drains."""
+        return self._recycling is not None
+
     def replace_process(self, reason: str) -> None:
-        """Recycle a supervised process. Otherwise drain and raise WorkerStuck."""
-        if self._recycling is None:
-            self.drain_for_restart(reason)
-        else:
+        """Drain without a time limit. Without a supervisor, the run then raises WorkerStuck."""
+        is_supervised = self._recycling is not None and self._recycling.is_supervised
+        if is_supervised:
             self._recycle(reason)
-
-    def would_interrupt_long_task(self, now: float) -> bool:
-        """Whether `replace_process` would drain with a timeout that a running task has already exceeded."""
-        if self._recycling is not None:
-            return False
-        running = (attempt for attempt in self._protocol.slots if attempt.phase is Phase.RUNNING)
-        return any(now - attempt.started_at > self._drain_timeout for attempt in running)
-
-    def drain_for_restart(self, reason: str) -> None:
-        """Drain until the deadline and raise WorkerStuck, even in a supervised process."""
-        if self._stopping.restart(reason, elapsed()):
+        elif self._stopping.restart_after_tasks(reason, elapsed()):
             self._log_event("restart_needed", reason=reason)
+            self._protocol.drain()
+
+    def give_up_frozen_tasks(self, reason: str) -> None:
+        """Limit the drain, because only tasks on a blocked event loop remain. The run then raises WorkerStuck."""
+        if self._stopping.restart(reason, elapsed()):
             self._begin_drain()
+            self._limit_drain(FROZEN_SECONDS_MAX)
 
     def follow_supervisor(self, now: float) -> None:
-        """In a supervised process, obey a stop signal, check the limits, and request a replacement if one is due."""
+        """Obey a supervisor's request to stop, check the limits, and request a replacement if one is due."""
         if self._recycling is None:
             return
         # The flag stays set. Without the second test, the next call would count as a second `stop`, and exit at once.
@@ -150,11 +158,12 @@ class Shutdown:
             self.stop()
         self.check_limits()
         is_replacement_due = self._stopping.take_replacement_request(now, has_free_slots=self._protocol.slots.free > 0)
-        if is_replacement_due:
+        # A process that was relieved or asked to stop needs no stand-in.
+        if is_replacement_due and (self._recycling.is_supervised or self._stopping.will_restart):
             self._recycling.request_replacement()
 
     def check_limits(self) -> None:
-        """Recycle a supervised process that has reached its limit of tasks or memory."""
+        """Recycle a process that has reached its limit of tasks or memory, or has been relieved."""
         if self._recycling is not None and not self._protocol.draining:
             reason = self._recycling.reached_limit(self._protocol.slots.started, self._pools.pids)
             if reason is not None:
@@ -198,6 +207,11 @@ class Stopping:
     def has_deadline(self) -> bool:
         return bool(self.reasons & _WITH_DEADLINE)
 
+    @property
+    def will_restart(self) -> bool:
+        is_asked_to_stop = bool(self.reasons & {StopReason.DRAIN_REQUESTED, StopReason.STOP_REQUESTED})
+        return isinstance(self.error, WorkerStuck) and not is_asked_to_stop
+
     def stop(self, now: float) -> bool:
         return self._drain_for(StopReason.STOP_REQUESTED, now)
 
@@ -211,6 +225,14 @@ class Stopping:
         if StopReason.CRASHED not in self.reasons:
             self.error = WorkerStuck(f"the worker needs a restart: {explanation}")
         return self._drain_for(StopReason.RESTART_NEEDED, now)
+
+    def restart_after_tasks(self, explanation: str, now: float) -> bool:
+        """Like `restart`, but without a deadline. Return False if the run is already ending."""
+        if self.reasons:
+            return False
+        self.error = WorkerStuck(f"the worker needs a restart: {explanation}")
+        self.recycle(now)
+        return True
 
     def recycle(self, now: float) -> None:
         self.reasons |= {StopReason.RECYCLING}
@@ -245,16 +267,21 @@ class Stopping:
 
 @dataclass
 class Recycling:
-    """A supervised process's limits, and its link to the supervisor."""
+    """A process's limits, and its link to its supervisor or its stand-in (see `supervision/restarts.py`)."""
 
     max_tasks: int | None
     max_memory_mib: int | None
     request_replacement: Callable[[], None]
+    pass_on_stop: Callable[[float], None] = lambda seconds: None  # gets the time until the deadline
+    is_supervised: bool = True
+    is_relieved: bool = False  # Set by another thread, once this stand-in is no longer needed.
     stop_requested: bool = False  # Set by a signal handler, and polled by the worker's event loop.
     _measure_at: float = 0.0
 
     def reached_limit(self, started: int, child_pids: Callable[[], Iterable[int]]) -> str | None:
         """Name a reached limit. Memory counts only after an attempt, or a low limit would restart idle workers."""
+        if self.is_relieved:
+            return "the worker that it stood in for has restarted"
         if self.max_tasks is not None and started >= self.max_tasks:
             return f"it has reached --max-tasks {self.max_tasks}"
         if self.max_memory_mib is None or not started:

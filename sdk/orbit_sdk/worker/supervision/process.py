@@ -3,11 +3,10 @@
 import os
 import signal
 import socket
-import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import astuple
 from typing import Self
 
@@ -21,7 +20,7 @@ from orbit_sdk.worker.running.system.memory import resident_kib
 from orbit_sdk.worker.runtime import Runtime, WorkerRefused
 from orbit_sdk.worker.session.lease_clock import elapsed
 from orbit_sdk.worker.stopping.draining import Recycling
-from orbit_sdk.worker.stopping.exit_reports import abandon_leftovers, limit_exit_time, process_exit
+from orbit_sdk.worker.stopping.exit_reports import abandon_leftovers, limit_exit_time
 from orbit_sdk.worker.supervision.supervisor import BEAT_FORMAT, PULSE_VARIABLE, SOCKET_VARIABLE, Notice, ProcessOptions
 from orbit_sdk.worker.worker import Worker
 
@@ -120,7 +119,7 @@ def run_unsupervised(worker: Worker, *, json: bool, is_done: Callable[[], bool] 
         try:
             unfinished = worker.run(json=json, signals=False)
         except WorkerStuck as error:
-            if signals:  # The process was asked to stop, so `restarting_when_stuck` must not start it again.
+            if signals:  # The process was asked to stop, so `Restarts` must not start it again.
                 raise OrbitError(str(error)) from None
             raise
         finally:
@@ -133,14 +132,3 @@ def run_unsupervised(worker: Worker, *, json: bool, is_done: Callable[[], bool] 
         # A handler that still runs may use an executor's thread, for which Python would wait forever at its exit.
         limit_exit_time(status=0 if unfinished == 0 else 1)
     return unfinished
-
-
-@contextmanager
-def restarting_when_stuck(command: Sequence[str]) -> Iterator[None]:
-    """After WorkerStuck, replace this process with `command`. That ends the stuck threads and keeps the process id."""
-    try:
-        yield
-    except WorkerStuck:
-        if sys.platform == "win32":  # There, the new program would have another process id.
-            raise
-        process_exit.restart(command)

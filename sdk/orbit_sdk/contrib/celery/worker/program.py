@@ -50,6 +50,7 @@ from orbit_sdk.worker.running.system.orphans import guard_against_orphans
 from orbit_sdk.worker.running.system.zombies import collecting_zombies
 from orbit_sdk.worker.session.lease_clock import elapsed
 from orbit_sdk.worker.stopping.exit_reports import abandon_leftovers, process_exit
+from orbit_sdk.worker.supervision.restarts import is_stand_in
 from orbit_sdk.worker.worker import ExtensibleWorker
 
 _log = logging.getLogger("orbit_sdk.celery")
@@ -72,6 +73,8 @@ class Worker(Controller):
     def __init__(self, app: Celery | None = None, hostname: str | None = None, **options: Any) -> None:
         app = app or self.app  # Celery sets `app` on the class.
         this_process.app = app
+        if is_stand_in():  # The worker that it stands in for has both.
+            options |= {"pidfile": None, "beat": False}
         context = click.get_current_context(silent=True)
         if context is not None:
             self.app_path = context.find_root().params.get("app")

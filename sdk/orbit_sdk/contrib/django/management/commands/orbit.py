@@ -46,8 +46,9 @@ from orbit_sdk.worker.running.django_project import load_checked_modules
 from orbit_sdk.worker.stopping.exit_reports import process_exit
 from orbit_sdk.worker.supervision.burst import PATIENCE_SECONDS, share_name, take_shared_name
 from orbit_sdk.worker.supervision.health import Health, serving_health
-from orbit_sdk.worker.supervision.process import SupervisedProcess, restarting_when_stuck, run_unsupervised
+from orbit_sdk.worker.supervision.process import SupervisedProcess, run_unsupervised
 from orbit_sdk.worker.supervision.reloading import run_reloading, stop_with_reloader
+from orbit_sdk.worker.supervision.restarts import Restarts
 from orbit_sdk.worker.supervision.supervisor import ProcessOptions, Supervisor
 from orbit_sdk.worker.worker import DEFAULT_CONCURRENCY, DEFAULT_DRAIN_SECONDS, ExtensibleWorker
 
@@ -115,6 +116,8 @@ class Command(ServiceCommand):
     def _run_service(
         self, processes: ProcessOptions, options: dict[str, Any], *, is_development: bool, is_program: bool
     ) -> None:
+        restarts = Restarts(command_line()) if is_program else None
+        is_stand_in = restarts is not None and restarts.is_stand_in
         node: AbstractContextManager[None]
         if is_development:
             node = self._using_development_node(options["backend"])
@@ -122,13 +125,13 @@ class Command(ServiceCommand):
             node = self.run_node(options)
         with (
             # If the worker gets stuck, this replaces the process with a new run of the command.
-            restarting_when_stuck(command_line()) if is_program else nullcontext(),
+            nullcontext() if restarts is None else restarts.when_stuck(),
             self._prepared(options, runs_worker=not processes.need_supervisor) as libraries,
-            serving_health(options["health_addr"]) as health,
+            serving_health(None if is_stand_in else options["health_addr"]) as health,
             node,
         ):
             service = ProjectService(options["backend"], self._warn, libraries)
-            self._serve(service, processes, health, options)
+            self._serve(service, processes, health, restarts, options)
 
     @contextmanager
     def _prepared(self, options: dict[str, Any], *, runs_worker: bool) -> Iterator[list[TaskLibrary]]:
@@ -255,7 +258,12 @@ class Command(ServiceCommand):
         self.stderr.write(f"orbit: {message}")
 
     def _serve(
-        self, service: ProjectService, processes: ProcessOptions, health: Health, options: dict[str, Any]
+        self,
+        service: ProjectService,
+        processes: ProcessOptions,
+        health: Health,
+        restarts: Restarts | None,
+        options: dict[str, Any],
     ) -> None:
         """Run the background jobs, and either the worker or the supervisor, which drains if a job keeps failing."""
         with service.client:
@@ -298,6 +306,8 @@ class Command(ServiceCommand):
                         _require_finished(run_unsupervised(worker, json=options["json"], is_done=lambda: burst.is_done))
                 else:
                     worker.on_beat = health.record_beat
+                    if restarts is not None:
+                        restarts.attach(worker)
                     with (
                         in_background(*jobs, on_failure=worker.drain),
                         service.discovering_tasks(worker),

@@ -70,6 +70,15 @@ def test_a_success_erases_every_copy(driver):
     assert "json got ***" in driver.log() and "large got ***" in driver.log()
 
 
+@pytest.mark.parametrize("serializer", ["json", "pickle"])
+def test_a_value_in_a_frozendict_is_masked(driver, serializer):
+    arguments = """[frozendict(key="s3cret-f"), 'raise ValueError(token["key"])']"""
+    driver(f"secret.apply_async({arguments}, task_id='frozen-{serializer}', serializer={serializer!r}).id")
+
+    assert driver.result(f"frozen-{serializer}", "FAILURE") == "ValueError('***')"
+    assert "s3cret-f" not in driver.log()
+
+
 def test_a_failure_is_masked_and_can_be_replayed_until_it_is_dismissed(driver):
     driver(f"secret.apply_async(['s3cret-2', {FAIL!r}], task_id='failed', compression='gzip').id")
     driver(f"cached.apply_async(['s3cret-2', {FAIL!r}], task_id='cached').id")

@@ -6,21 +6,28 @@ from datetime import date
 from decimal import Decimal
 from uuid import UUID
 
+import pydantic
+
+
+class Customer(pydantic.BaseModel):
+    since: date
+
 
 @dataclass
 class Invoice:
     id: UUID
     due: date
     amount: Decimal
+    customers: frozendict[str, Customer]
 
 
-INVOICE = Invoice(UUID(int=1), date(2030, 1, 2), Decimal("1.10"))
+INVOICE = Invoice(UUID(int=1), date(2030, 1, 2), Decimal("1.10"), frozendict(ada=Customer(since=date(2020, 1, 2))))
 
 
 @task(process=True)
 def bill(key: UUID, due: date, amount: Decimal) -> Invoice:
     Path("bank-is-open").stat()
-    return Invoice(key, due, amount)
+    return Invoice(key, due, amount, INVOICE.customers)
 
 
 @task(process=True, atomic=True)

@@ -26,18 +26,13 @@ INQUIRY_SECONDS_MAX = 86_400  # how long Orbit keeps asking, in addition to the 
 INQUIRY_OVERDUE_SECONDS = 300  # an inquiry that no worker takes for this long needs an operator
 INQUIRY_RETRIES_MAX = 3  # how often the answers to inquiries may restart one task or step
 
-# -- Signals
-SIGNAL_PAYLOAD_BYTES_MAX = 64 * KIB
-# Beyond the next two limits, a task accepts only the signals that it is waiting for.
-SIGNALS_MAX = 1_000
-SIGNALS_BYTES_MAX = 320 * KIB  # of all signals of a task together, as they are sent to a worker
-
 # -- Reads
 PAGE_LIMIT_DEFAULT = 50
 FEED_LOOK_BACK_MAX = 20_000  # the most events before the end of the feed that a reader can ask for by their number
 LIST_SECONDS_MAX = 1.0  # after this time, a task list returns what it has found and a cursor
 LIST_SCAN_ROWS = 5_000  # rows scanned by one statement of a task list
 CHILD_RESULTS_BYTES_MAX = 2048 * KIB  # per page of children with results; the last child may exceed it
+STEP_LIST_BYTES_MAX = 2048 * KIB  # per page of the API's list of steps
 REASON_LENGTH_MAX = 1000
 CREDENTIAL_NAME_LENGTH_MAX = 64
 RETRY_AFTER_MS = 1_000  # the pause that a refusal at a limit suggests by default
@@ -69,6 +64,7 @@ UNREAD_BYTES_MAX = 256 * KIB
 UNREAD_SECONDS_MAX = 15  # how long a worker may take to read what it was sent
 UNSENT_BYTES_MAX = 4 * KIB * KIB  # how much may wait in the server to be written to one worker's socket
 UNSENT_SECONDS_MAX = 5  # how long that socket may stay blocked
+STEP_PAGE_BYTES_MAX = 512 * KIB  # of the steps in one reply
 PING_SECONDS = 10
 SESSION_RESUME_SECONDS = 60
 EMPTY_ANSWERS_MAX = 128  # how many sets of workers the claim scheduler remembers as having nothing to claim
@@ -89,5 +85,6 @@ IDEMPOTENCY_DAYS = 90  # the lowest value of ORBIT_RETAIN_RECEIPTS
 # of the largest bucket must fit a signed 64-bit column.
 assert START_RATE_STARTS_MAX * START_RATE_PER_MS_MAX * 1000 < 2**63
 assert PAYLOAD_BYTES_MAX < BODY_BYTES_MAX < BATCH_BODY_BYTES_MAX < FRAME_BYTES_MAX
-assert STEP_RESULTS_BYTES_MAX + SIGNALS_BYTES_MAX + SIGNAL_PAYLOAD_BYTES_MAX < FRAME_BYTES_MAX
+assert STEP_VALUE_BYTES_MAX <= STEP_PAGE_BYTES_MAX < FRAME_BYTES_MAX
+assert UNPAGED_STEP_RESULTS_BYTES_MAX + SIGNALS_BYTES_MAX + SIGNAL_PAYLOAD_BYTES_MAX < FRAME_BYTES_MAX
 assert RETRY_MAX_BACKOFF_MS_DEFAULT <= RETRY_BACKOFF_MS_MAX

@@ -337,6 +337,11 @@ class Step(models.Model):
     wait_kind = AsciiField(
         max_length=6, null=True, choices=WaitKind.choices, db_comment="the wait whose deadline the result is, if any"
     )
+    # The row with the task's highest number has its current totals, so that a new step needs no sum over all rows.
+    total_steps = models.IntegerField(null=True, db_comment="in the task's last row: its DONE steps; NULL: not counted")
+    total_step_bytes = models.IntegerField(null=True, db_comment="in the task's last row: the size of their results")
+    total_signals = models.IntegerField(null=True, db_comment="in the task's last row: its signals")
+    total_signal_bytes = models.IntegerField(null=True, db_comment="in the task's last row: their size in a frame")
 
     class Meta:
         db_table = "orbit_step"
@@ -347,8 +352,12 @@ class Step(models.Model):
             exactly_when("step_done_at_iff_done", "done_at", condition=Q(state__in=[StepState.DONE, StepState.SIGNAL])),
             check("step_wait_kind_fits", Q(wait_kind=None) | Q(wait_kind__in=WaitKind.values, state=StepState.DONE)),
         ]
-        # Lists a task's steps in order, and gives their count and size without reading the results.
-        indexes = [models.Index(fields=["task", "number", "state", "size"], name="step_in_order")]
+        indexes = [
+            # Lists a task's steps in order, and gives their count and size without reading the results.
+            models.Index(fields=["task", "number", "state", "size"], name="step_in_order"),
+            # Finds what has changed since an attempt started.
+            models.Index(fields=["task", "attempt"], name="step_of_attempt"),
+        ]
 
     def __str__(self) -> str:
         return f"{self.task_id} {self.name}"

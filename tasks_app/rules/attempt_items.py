@@ -14,6 +14,7 @@ from enum import Enum
 from typing import Final, NamedTuple
 
 from tasks_app.errors import OrbitError
+from tasks_app.limits import STEP_PAGE_BYTES_MAX
 from tasks_app.rules.rulings import Report
 from tasks_app.states import InquiryKind, Policy, TaskState
 
@@ -30,6 +31,7 @@ class Answer(Enum):
     LIMITED = "LIMITED"  # to a start: a limit has been reached since the claim; the reservation is released
     RENEWED = "RENEWED"
     RECORDED = "RECORDED"  # The step, or an answer that did not settle an inquiry, is stored.
+    PAGE = "PAGE"  # to a fetch: the result has the next page of steps
     COMMITTED = "COMMITTED"  # The outcome is stored.
     ALREADY = "ALREADY"  # The item repeats a finish or a step that is already stored.
     INVALID = "INVALID"  # The item is malformed or not allowed. `Result.message` says why.
@@ -56,6 +58,7 @@ class AttemptRef:
     # Whether `unsent` also applies to a task that is not safe to repeat. Claims start those only for some workers.
     may_be_unsafe: bool = False
     queue_scope: frozenset[str] | None = None  # the queues that the worker's credential is limited to; None for all
+    steps_since: str | None = None  # in a start: the earlier attempt whose steps the worker has kept
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +95,7 @@ class Starter:
     session_id: str
     worker_name: str
     supports_steps: bool = False
+    reads_pages: bool = field(default=False, kw_only=True)  # of steps
     declarations: Mapping[int, Declaration] = field(default_factory=dict, compare=False)  # by `handler_ref`
 
     def reconciles(self, handler_ref: int) -> bool:
@@ -118,6 +122,12 @@ class Item:
 @dataclass(slots=True)
 class StartItem(Item):
     starter: Starter
+    page_bytes: int = STEP_PAGE_BYTES_MAX  # its share of the reply, for the first page of its steps
+
+
+@dataclass(slots=True)
+class FetchItem(Item):
+    cursor: str
 
 
 @dataclass(slots=True)
@@ -147,6 +157,7 @@ class StepItem(Item):
     reconcile_after_ms: int | None = None  # only with BEGUN: asks for an inquiry if the step is left open
     reconcile_call: str | None = None  # JSON text as sent, for the worker that answers the inquiry
     wait_kind: str | None = None  # only with DONE: the result is the deadline of this `WaitKind`
+    reads_pages: bool = False  # whether its worker does, which decides the limits
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,6 +166,9 @@ class RecordedStep:
     is_open: bool
     result: str | None
     wait_kind: str | None = None
+    # These two are only in pages.
+    number: int | None = None
+    is_undone: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -254,7 +268,9 @@ class Result:
     revision: int | None = None
     message: str | None = None  # why the item is INVALID, or why the progress of a renewal was dropped
     code: str = "INVALID_ARGUMENT"  # the error code that goes with `message`
-    steps: tuple[RecordedStep, ...] = ()  # STARTED, for a worker that supports steps
+    steps: tuple[RecordedStep, ...] = ()  # with PAGE, and with STARTED for a worker that supports steps
+    steps_cursor: str | None = None  # set if another page follows
+    has_only_changes: bool = False  # whether the pages leave out what the worker has kept
     next: Result | None = None  # the answer to the start of a finish's `next`
     # Only with LOST to a renewal: the worker may keep running this Celery task, as no retry or replay replaces it.
     may_continue: bool = False

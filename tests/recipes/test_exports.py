@@ -8,7 +8,6 @@ from uuid import uuid4
 import pytest
 import requests
 
-from orbit_sdk.contract.limits import STEPS_MAX
 from tests.support.databases import connect
 from tests.support.programs import program_source
 from tests.support.sdk.node_project import SECONDS, execute
@@ -96,8 +95,8 @@ def wait_until_all_tasks_have_ended(recipe):
     recipe.wait_until(f"not list(shop.tasks.export_orders.get_backend().client.list_tasks(states={unfinished}))")
 
 
-def test_a_double_click_starts_one_export_that_outlasts_a_deploy_and_the_step_limit(recipe):
-    parts = STEPS_MAX + 1
+def test_a_double_click_starts_one_export_that_outlasts_a_deploy(recipe):
+    parts = 1001
     lines = create_orders(recipe, parts * PART_ROWS - 1)
     browser = Browser(recipe)
     (recipe.folder / "hold").touch()

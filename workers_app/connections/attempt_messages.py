@@ -1,4 +1,4 @@
-"""Answers a worker's `start`, `renew`, `step`, `finish` and `release` messages.
+"""Answers a worker's `start`, `renew`, `step`, `fetch`, `finish` and `release` messages.
 
 A `finish` can also start the slot's `next` attempt. A `release` usually returns a reservation. If the claim has already
 started the attempt but its code never ran, the item is marked `unsent`, and the release undoes that start too.
@@ -17,10 +17,12 @@ from django.conf import settings
 from tasks_app.domain.inquiries import answering
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import US_PER_MS
+from tasks_app.limits import STEP_PAGE_BYTES_MAX
 from tasks_app.rules import attempt_items
 from tasks_app.rules.attempt_items import (
     Answer,
     AttemptRef,
+    FetchItem,
     FinishItem,
     Item,
     ReleaseItem,
@@ -33,7 +35,7 @@ from tasks_app.rules.attempt_items import (
 from tasks_app.rules.rulings import Report
 from tasks_app.runtime.overload import Load
 from workers_app import telemetry
-from workers_app.connections.commit_queues import CommitQueue, CommitQueues
+from workers_app.connections.commit_queues import CommitQueue, CommitQueues, fetch_steps
 from workers_app.connections.owned_attempts import OwnedAttempt, OwnedAttempts, Stage
 from workers_app.connections.slow_keys import SlowKeys
 from workers_app.database_clock import DatabaseClock
@@ -65,7 +67,7 @@ class AttemptMessages:
     _progress_writes: dict[str, asyncio.Event] = field(default_factory=dict)  # by attempt id
 
     async def start(self, items: Sequence[Item]) -> list[Result]:
-        starts = [StartItem(item.ref, self.starter) for item in items]
+        starts = [StartItem(item.ref, self.starter, STEP_PAGE_BYTES_MAX // len(items)) for item in items]
         results = await self._commit(self.queues.dispatch, starts, malformed=Answer.LEASE_LOST)
         for item, result in zip(items, results, strict=True):
             self._note_start(item.ref, result)
@@ -165,6 +167,8 @@ class AttemptMessages:
             self._delayed_answers -= 1
 
     async def step(self, items: Sequence[StepItem]) -> list[Result]:
+        for item in items:
+            item.reads_pages = self.starter.reads_pages
         results = await self._commit(self.queues.step, items)
         for item, result in zip(items, results, strict=True):
             if result.answer is Answer.LOST:
@@ -174,6 +178,16 @@ class AttemptMessages:
                 accept = partial(answering.accept_step, item, self.starter)
                 await self.queues.pool.run(accept, key=self.principal.application_id)
         return results
+
+    async def fetch(self, items: Sequence[FetchItem]) -> list[Result]:
+        (item,) = items
+        if refusal := _refusal(item, Answer.LOST):
+            return [refusal]
+        self._complete_ref(item.ref)
+        result = await self.queues.pool.run(partial(fetch_steps, item), key=self.principal.application_id)
+        if result.answer is Answer.LOST:
+            self._forget(item.ref, running=True)
+        return [result]
 
     def _is_late(self, item: Item, result: Result) -> bool:
         is_known = item.ref.task_id != attempt_items.NO_TASK_ID

@@ -20,11 +20,12 @@ from tasks_app.databases.transactions import TRANSACTION_SECONDS_MAX, CommitOutc
 from tasks_app.domain.core.attempts import attempts, history
 from tasks_app.domain.core.claims.claims import ClaimOutcome
 from tasks_app.domain.core.dispatch import run_cycle
-from tasks_app.domain.workflows import steps
+from tasks_app.domain.workflows import step_reads, steps
 from tasks_app.rules.attempt_items import (
     NO_TASK_ID,
     Answer,
     AttemptRef,
+    FetchItem,
     FinishItem,
     Item,
     RenewItem,
@@ -121,6 +122,10 @@ def _renew(items: Sequence[RenewItem]) -> list[Result]:
 
 def _record_steps(items: Sequence[StepItem]) -> list[Result]:
     return steps.record(_with_tasks(items), wait=False)
+
+
+def fetch_steps(item: FetchItem) -> Result:
+    return step_reads.fetch(*_with_tasks([item]))
 
 
 def _may_retry_in_parts(error: BaseException) -> bool:

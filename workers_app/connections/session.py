@@ -91,6 +91,7 @@ class Session:
                 self.session_id,
                 hello.worker_name,
                 supports_steps=hello.steps,
+                reads_pages=hello.step_pages,
                 declarations=self.inquiries.declarations,
             ),
             accepts_late_results=hello.late_results,
@@ -146,6 +147,8 @@ class Session:
                 return server_messages.answer("renewed", re=seq, items=await self._renew(message))
             case client_messages.Step():
                 return server_messages.answer("stepped", re=seq, items=await attempts.step(message.items))
+            case client_messages.Fetch():
+                return server_messages.answer("fetched", re=seq, items=await attempts.fetch(message.items))
             case client_messages.Finish():
                 self.offers.slots_freed(message.items)
                 return server_messages.answer("finished", re=seq, items=await attempts.finish(message.items))

@@ -37,6 +37,7 @@ from tasks_app.rules.attempt_items import (
     AttemptRef,
     Declaration,
     ErrorReport,
+    FetchItem,
     FinishItem,
     Hold,
     Item,
@@ -124,13 +125,16 @@ class Renew(_Batch[RenewItem]): ...
 class Step(_Batch[StepItem]): ...
 
 
+class Fetch(_Batch[FetchItem]): ...
+
+
 class Finish(_Batch[FinishItem]): ...
 
 
 class Log(_Batch[LogItem]): ...
 
 
-SequencedMessage = Heartbeat | Resize | Drain | Start | Renew | Step | Finish | Release | Log | Inquire | Answer
+SequencedMessage = Heartbeat | Resize | Drain | Start | Renew | Step | Fetch | Finish | Release | Log | Inquire | Answer
 ClientMessage = Hello | SequencedMessage
 
 
@@ -184,7 +188,9 @@ def _message(frame: frames.WorkerMessage, faults: Mapping[int, Fault]) -> Client
         case frames.Finish():
             return Finish(frame.seq, items(_finish_item, frame.items))
         case frames.Start():
-            return Start(frame.seq, tuple([Item(_ref(item)) for item in frame.items]))
+            return Start(frame.seq, tuple([Item(_start_ref(item)) for item in frame.items]))
+        case frames.Fetch():
+            return Fetch(frame.seq, tuple([FetchItem(_ref(item), item.cursor) for item in frame.items]))
         case frames.Renew():
             return Renew(frame.seq, items(_renew_item, frame.items))
         case frames.Release():
@@ -225,6 +231,13 @@ def _ref(item: frames.HeldItem) -> AttemptRef:
     return AttemptRef(NO_TASK_ID, attempt_id[:_ECHO_LENGTH_MAX], NO_TOKEN, "")
 
 
+def _start_ref(item: frames.StartItem) -> AttemptRef:
+    ref = _ref(item)
+    if item.steps_since is not None and _ID.fullmatch(item.steps_since):
+        ref.steps_since = item.steps_since
+    return ref
+
+
 def _release_item(sent: frames.ReleaseItem) -> Item:
     ref = _ref(sent)
     ref.unsent = sent.unstarted  # Both names mean that the claim recorded a start, but the code never ran.
@@ -258,7 +271,7 @@ def _finish_item(sent: frames.FinishItem, fault: OrbitError | None) -> FinishIte
     item = FinishItem(_ref(sent), _OUTCOMES[type(sent)])
     item.fault = fault
     if sent.next is not None:
-        item.next = _ref(sent.next)
+        item.next = _start_ref(sent.next)
     if isinstance(sent, frames.Succeeded):
         item.result = text_of(sent.result) or "null"
         return item

@@ -34,6 +34,7 @@ _ITEM_REPLIES: Final[dict[str, Callable[[int, list[Any]], Message]]] = {
     "started": frames.Started,
     "renewed": frames.Renewed,
     "stepped": frames.Stepped,
+    "fetched": frames.Fetched,
     "finished": frames.Finished,
     "released": frames.Released,
 }
@@ -167,7 +168,10 @@ def answered(*, re: int, outcome: Answered) -> str:
 
 
 def answer(
-    kind: Literal["started", "renewed", "stepped", "finished", "released"], *, re: int, items: Sequence[Result]
+    kind: Literal["started", "renewed", "stepped", "fetched", "finished", "released"],
+    *,
+    re: int,
+    items: Sequence[Result],
 ) -> str:
     """Replies to a message with items, such as `start` or `finish`. Each item's status is an `Answer`."""
     return _text(_ITEM_REPLIES[kind](re, [_item(result) for result in items]))
@@ -192,6 +196,8 @@ def _item(result: Result) -> frames.ItemResult:
     if status in (Answer.RECORDED, Answer.ALREADY):
         recorded = frames.RecordedItem if status is Answer.RECORDED else frames.AlreadyRecordedItem
         return recorded(attempt_id, result.cancel_requested or None)
+    if status is Answer.PAGE:
+        return frames.PageItem(attempt_id, [_step(step) for step in result.steps], result.steps_cursor)
     if status is Answer.INVALID:
         return frames.InvalidItem(attempt_id, result.code, result.message or "")
     if status is Answer.RELEASED:
@@ -205,13 +211,18 @@ def _start_item(result: Result) -> frames.StartResult:
     if result.answer is not Answer.STARTED:
         return frames.RefusedItem(result.attempt_id, result.answer.value)
     steps = [_step(step) for step in result.steps] if result.steps else None
-    return frames.StartedItem(result.attempt_id, _timestamp(result.lease_until), steps)
+    lease_until = _timestamp(result.lease_until)
+    return frames.StartedItem(
+        result.attempt_id, lease_until, steps, result.steps_cursor, result.has_only_changes or None
+    )
 
 
-def _step(step: RecordedStep) -> frames.OpenStep | frames.DoneStep:
+def _step(step: RecordedStep) -> frames.RecordedStep:
+    if step.is_undone:
+        return frames.UndoneStep(step.name)
     if step.is_open:
         return frames.OpenStep(step.name)
-    return frames.DoneStep(step.name, Raw(step.result or "null"), step.wait_kind)
+    return frames.DoneStep(step.name, Raw(step.result or "null"), step.wait_kind, step.number)
 
 
 def resized(*, re: int, capacity: int) -> str:

@@ -22,7 +22,7 @@ from orbit_sdk.app.start_times import with_start_time
 from orbit_sdk.app.tasks import AppTask, PriorityOf, Signature, default_priority
 from orbit_sdk.client.queue_names import look_up_queue
 from orbit_sdk.contract.idempotency_keys import OPTIONS
-from orbit_sdk.contract.limits import PAYLOAD_BYTES_MAX, STEPS_MAX
+from orbit_sdk.contract.limits import PAYLOAD_BYTES_MAX
 from orbit_sdk.encoding.values import unmarked
 from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import ConfigError
@@ -33,7 +33,7 @@ from orbit_sdk.tasks.keys import Tags
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.tasks.parameters import NO_PARAMETERS
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION
-from orbit_sdk.worker.handling.large_flows import GROUP_PARTS_MAX, FlowTooLarge, is_larger, shortened
+from orbit_sdk.worker.handling.large_flows import CHAIN_PARTS_MAX, GROUP_PARTS_MAX, FlowTooLarge, is_larger, shortened
 from orbit_sdk.worker.reporting.masking.scopes import masking_errors
 
 
@@ -61,14 +61,14 @@ class Flow:
             self.then._check_arguments(follows=True, inherits_key=inherits_key)
 
     def _check_length(self, *, has_deadline: bool) -> None:
-        # Exceeding a limit later would leave the flow half done. The flow's task records a step for each part of a
-        # chain, or two if the chain has a deadline.
+        # The flow's task resumes after each part of a chain, and then passes a step for each earlier one, or two if the
+        # chain has a deadline.
         if self.kind != "chain":
             what, parts_max = self.kind, GROUP_PARTS_MAX
         elif has_deadline:
-            what, parts_max = "chain with expires_in", STEPS_MAX // 2
+            what, parts_max = "chain with expires_in", CHAIN_PARTS_MAX // 2
         else:
-            what, parts_max = "chain", STEPS_MAX
+            what, parts_max = "chain", CHAIN_PARTS_MAX
         if len(self.parts) > parts_max:
             raise FlowTooLarge("flow", f"a {what} can have at most {parts_max} parts, not {len(self.parts)}")
         for member in (*self.parts, self.then):

@@ -3,7 +3,7 @@
 `requested` has the values that the returned objects must have, by attribute name.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
@@ -94,6 +94,16 @@ def page[T](
         return Page(items, None if next_cursor is None else page(path, kind, size, next_cursor, query, **requested))
 
     return get(path, verify, query + query_of(limit=size, cursor=cursor))
+
+
+def all_items[T](call: Call[Page[T]] | None) -> Generator[Call[Page[T]], Page[T], list[T]]:
+    """Return a script that reads every page."""
+    items: list[T] = []
+    while call is not None:
+        next_page = yield call
+        items += next_page.items
+        call = next_page.next_call
+    return items
 
 
 def events(after: str | None, limit: int | None, wait_ms: int | None) -> Call[EventPage]:

@@ -58,8 +58,18 @@ RECONCILE_CALL_BYTES_MAX = 64 * KIB
 SIGNAL_PREFIX = "signal:"  # marks the step names under which signals are stored
 SIGNAL_NAME_LENGTH_MAX = NAME_LENGTH_MAX - len(SIGNAL_PREFIX)
 WAIT_SIGNALS_MAX = 16  # that one wait may name
-STEPS_MAX = 1000
-STEP_RESULTS_BYTES_MAX = 512 * KIB  # of all steps of a task together, not counting signals
+SIGNAL_PAYLOAD_BYTES_MAX = 64 * KIB
+# Beyond these two limits, a task accepts only the signals that it is waiting for. The bytes are `step_entry_bytes`.
+SIGNALS_MAX, SIGNALS_BYTES_MAX = 1_000, 320 * KIB
+AWAITED_SIGNALS_MAX, AWAITED_SIGNALS_BYTES_MAX = 20_000, 16 * KIB * KIB  # Beyond these, it accepts none.
+STEPS_MAX = 10_000
+STEP_VALUE_BYTES_MAX = 512 * KIB
+STEP_RESULTS_BYTES_MAX = 64 * KIB * KIB  # No step begins once a task's results, without its signals, are this large.
+# A result's size is known only after the work is done, so the running steps may exceed that limit by this much.
+STEP_OVERRUN_BYTES_MAX = 8 * KIB * KIB
+# The limits for a worker that does not read steps in pages, and so receives them all in one frame.
+UNPAGED_STEPS_MAX, UNPAGED_STEP_RESULTS_BYTES_MAX = 1000, 512 * KIB
+STEP_ENTRY_BYTES = 64  # what a step adds to a frame, apart from its name and result
 
 TAGS_MAX = 10  # of one submission
 # Without a limit, tags could pile up along a chain of descendants.
@@ -91,6 +101,11 @@ def tags_of_child(of_parent: Sequence[str], own: Sequence[str]) -> tuple[str, ..
     Inherited tags have their own limit, so that they neither make Orbit refuse a child nor displace its own.
     """
     return tuple(dict.fromkeys([*of_parent[:INHERITED_TAGS_MAX], *own]))
+
+
+def step_entry_bytes(name: str, size: int) -> int:
+    """Return the size in a frame of a step or signal whose result has `size` bytes."""
+    return size + len(name.encode()) + name.count('"') + name.count("\\") + STEP_ENTRY_BYTES
 
 
 def encode_tags(tags: Sequence[str]) -> str | None:

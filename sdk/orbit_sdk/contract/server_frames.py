@@ -184,12 +184,24 @@ class _RecordedStep(_Part, tag_field="state"):
     name: Name
 
 
+_Number = Annotated[int, doc("With `step_pages`: its place in the order of the task's steps.")]
+
+
 class OpenStep(_RecordedStep, tag="OPEN"): ...
+
+
+# A step that the worker may have kept no longer counts as done.
+class UndoneStep(_RecordedStep, tag="UNDONE"): ...
 
 
 class DoneStep(_RecordedStep, tag="DONE"):
     result: Annotated[AnyJson, doc("The result that the worker reported.")]
     wait: Omittable[WaitKind] = None
+    number: Omittable[_Number] = None
+
+
+RecordedStep = OpenStep | DoneStep | UndoneStep
+_StepsCursor = Annotated[str, doc("With `step_pages`: more steps follow. Pass this to `fetch`.")]
 
 
 class ItemResult(_Part, tag_field="status"):
@@ -198,9 +210,14 @@ class ItemResult(_Part, tag_field="status"):
 
 class StartedItem(ItemResult, tag="STARTED"):
     lease_until: _Instant
-    steps: Omittable[
-        Annotated[list[OpenStep | DoneStep], doc("The recorded steps in order, if `hello` set `steps`.")]
-    ] = None
+    steps: Omittable[Annotated[list[RecordedStep], doc("The recorded steps in order, if `hello` set `steps`.")]] = None
+    steps_cursor: Omittable[_StepsCursor] = None
+    only_changes: Omittable[Annotated[_True, doc("The pages have only what has changed since `steps_since`.")]] = None
+
+
+class PageItem(ItemResult, tag="PAGE"):
+    steps: list[RecordedStep]
+    steps_cursor: Omittable[_StepsCursor] = None
 
 
 class RefusedItem(ItemResult, tag="REFUSED"):
@@ -252,6 +269,7 @@ class InvalidItem(ItemResult, tag="INVALID"):
 
 RenewResult = RenewedItem | LostItem
 StepResult = RecordedItem | AlreadyRecordedItem | LostItem | InvalidItem
+FetchResult = PageItem | LostItem
 FinishResult = CommittedItem | AlreadyCommittedItem | LostItem | InvalidItem
 ReleaseResult = ReleasedItem | LostItem
 
@@ -266,6 +284,10 @@ class Renewed(Reply):
 
 class Stepped(Reply):
     items: Annotated[list[StepResult], ITEMS]
+
+
+class Fetched(Reply):
+    items: Annotated[list[FetchResult], ITEMS]
 
 
 class Finished(Reply):
@@ -310,7 +332,7 @@ class Answered(Reply):
     message: Omittable[str] = None
 
 
-ItemsReply = Started | Renewed | Stepped | Finished | Released
+ItemsReply = Started | Renewed | Stepped | Fetched | Finished | Released
 Notification = Offer | Revoke | Cancel | InquiriesDue | NodeDrain | Drained | NodeError
 ServerMessage = Welcome | HeartbeatAck | Resized | Draining | ItemsReply | Logged | Inquired | Answered | Notification
 
@@ -323,6 +345,7 @@ REPLY_TYPES = {
     "start": "started",
     "renew": "renewed",
     "step": "stepped",
+    "fetch": "fetched",
     "finish": "finished",
     "release": "released",
     "log": "logged",

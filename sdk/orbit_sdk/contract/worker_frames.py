@@ -128,6 +128,7 @@ class Hello(Frame, kw_only=True):
         bool, doc("While it has a reserve, offers of tasks that are not safe to repeat can include `started` too.")
     ] = False
     steps: Annotated[bool, doc("Tasks with recorded steps are offered only to workers that set this.")] = False
+    step_pages: Annotated[bool, doc("The worker reads steps in pages, with `fetch`. It needs `steps`.")] = False
     logs: Annotated[bool, doc("The worker can send `log` if `welcome` includes `log_bytes_max`.")] = False
     late_results: Annotated[bool, doc("A success that this worker reports late can resolve an UNKNOWN task.")] = False
     inquiries: Annotated[bool, doc("The worker answers inquiries. `atomic` and `reconcile_after_ms` need it.")] = False
@@ -151,6 +152,8 @@ class Hello(Frame, kw_only=True):
             yield Fault("queues", "must not list a queue twice")
         if len({(one.handler, one.handler_version) for one in self.handlers}) != len(self.handlers):
             yield Fault("handlers", "must not list the same handler and version twice")
+        if self.step_pages and not self.steps:
+            yield Fault("steps", "must be true if step_pages is")
         if not self.inquiries and any(one.atomic or one.reconcile_after_ms is not None for one in self.handlers):
             yield Fault("inquiries", "must be true if a handler has atomic or reconcile_after_ms")
 
@@ -174,8 +177,16 @@ class Resize(Request):
 # -- Starts, renewals and logs
 
 
+class StartItem(HeldItem):
+    steps_since: Omittable[
+        Annotated[
+            UncheckedId, doc("With `step_pages`: an earlier attempt of the task, whose steps the worker has kept.")
+        ]
+    ] = None
+
+
 class Start(Request):
-    items: Annotated[list[HeldItem], ITEMS]
+    items: Annotated[list[StartItem], ITEMS]
 
 
 class ReleaseItem(HeldItem):
@@ -236,7 +247,7 @@ class StepBegun(_StepEvent, tag="BEGUN"):
 
 
 class StepDone(_StepEvent, tag="DONE"):
-    result: Omittable[Annotated[AnyJson, doc("Any JSON value. A task's steps can total at most 512 KiB.")]] = None
+    result: Omittable[Annotated[AnyJson, doc("Any JSON value of at most 512 KiB.")]] = None
     wait: Omittable[WaitKind] = None
 
 
@@ -249,6 +260,17 @@ StepItem = StepBegun | StepDone | StepUndone
 
 class Step(Request):
     items: Annotated[list[StepItem], ITEMS]
+
+
+class FetchItem(HeldItem):
+    cursor: Annotated[
+        str, form(r"[0-9]{1,9}\.[0-9]{1,9}", "must be a steps_cursor"), doc("The `steps_cursor` of the last page.")
+    ]
+
+
+# Asks for the next page of a running attempt's recorded steps.
+class Fetch(Request):
+    items: Annotated[list[FetchItem], count(1, 1)]
 
 
 # -- Outcomes
@@ -275,7 +297,7 @@ class Snooze(Message):
 
 
 class _Outcome(HeldItem, tag_field="outcome", kw_only=True):
-    next: Omittable[Annotated[HeldItem, doc("A reservation to start in the slot that this attempt frees.")]] = None
+    next: Omittable[Annotated[StartItem, doc("A reservation to start in the slot that this attempt frees.")]] = None
 
 
 class Succeeded(_Outcome, tag="SUCCEEDED"):
@@ -353,7 +375,9 @@ class Answer(Request):
             yield Fault("error", "is required with finding FAILED")
 
 
-WorkerMessage = Hello | Heartbeat | Resize | Drain | Start | Renew | Step | Finish | Release | Log | Inquire | Answer
+WorkerMessage = (
+    Hello | Heartbeat | Resize | Drain | Start | Renew | Step | Fetch | Finish | Release | Log | Inquire | Answer
+)
 
 
 def _plain(value: object) -> str | int:

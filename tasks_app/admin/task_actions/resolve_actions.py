@@ -62,7 +62,7 @@ def step_result_field(*, required: bool) -> BoundedJson:
         label=_("Result of the step (JSON)"),
         help_text=_STEP_RESULT_HELP,
         required=required,
-        bytes_max=limits.STEP_RESULTS_BYTES_MAX,
+        bytes_max=limits.STEP_VALUE_BYTES_MAX,
         level=2,  # how deep a worker's request nests the result, which counts toward the depth limit
     )
 

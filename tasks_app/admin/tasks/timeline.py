@@ -13,7 +13,8 @@ from functools import cached_property
 from typing import Any, Final, NamedTuple
 
 from django.core.paginator import Paginator
-from django.db.models import Count, Exists, Max, Q
+from django.db.models import Count, Exists, Max, Q, TextField
+from django.db.models.functions import Substr
 from django.utils.translation import gettext as _
 
 from tasks_app.admin.display.columns import exact_time, shortened
@@ -27,6 +28,7 @@ from tasks_app.admin.tasks.task_summary import (
     state_text,
 )
 from tasks_app.admin.tasks.task_tabs import Children, child_caption, children_address
+from tasks_app.databases.index_hints import with_ids
 from tasks_app.domain.controls import run_now
 from tasks_app.domain.inquiries.status import is_being_checked
 from tasks_app.domain.unknown import reported_loss
@@ -394,10 +396,20 @@ class Timeline:
         elif self.has_ended and not task.attempts:
             yield Row("state", _("Never started"), state_text(task), "neutral", task.created_at, self.end)
 
+    @cached_property
+    def _long_results(self) -> dict[str, str]:
+        """The beginnings of this page's deferred results, with one character more than is shown."""
+        steps = [item.activity.first for item in self.page if item.activity is not None]
+        deferred = with_ids(Step, [step.pk for step in steps if step_records.has_deferred_result(step)])
+        return dict(deferred.values_list("pk", Substr("result", 1, RESULT_SHOWN_MAX + 1, output_field=TextField())))
+
     def _result(self, step: Step) -> Excerpt | None:
-        if not self.may_read or step.result == "null":
+        if not self.may_read:
             return None
-        return excerpt(step.result, RESULT_SHOWN_MAX, document_address(self.task.task_id, "step", step.step_id))
+        result = self._long_results.get(step.pk) if step_records.has_deferred_result(step) else step.result
+        if result == "null":
+            return None
+        return excerpt(result, RESULT_SHOWN_MAX, document_address(self.task.task_id, "step", step.step_id))
 
 
 def is_retry(attempt: Attempt) -> bool:

@@ -71,13 +71,13 @@ from tasks_app.domain.queries import reads, task_lists, wait_reasons
 from tasks_app.domain.queries.reads import TaskView
 from tasks_app.domain.queries.task_filters import TaskFilter
 from tasks_app.domain.tenants import queues
-from tasks_app.domain.workflows import children, signals, steps, trees
+from tasks_app.domain.workflows import children, signals, step_reads, trees
 from tasks_app.domain.workflows.trees import Cancel, Scope
 from tasks_app.errors import InvalidArgument, NotFound
 from tasks_app.rules.submission_request import BatchRequest, SubmitRequest, digest, read_batch, read_task
 from tasks_app.states import WAITING, Action, TaskState
 from tasks_app.wire.headers import read_item_traceparents
-from tasks_app.wire.json_schema import BOOLEAN, STRING, array_of, page, ref, response_object
+from tasks_app.wire.json_schema import BOOLEAN, STRING, page, ref, response_object
 
 _REVISION_MAX: Final = 2**63 - 1
 _TASK: Final = response_object(task=ref("Task"))
@@ -325,14 +325,17 @@ class TaskSteps(Endpoint):
         "list_task_steps",
         action=Action.TASKS_READ,
         summary="List the recorded steps of a task",
-        description="Returns all steps, in the order in which they were first recorded.",
-        responses={
-            200: Returns(response_object(items=array_of(ref("Step"))), "The list of steps, which may be empty.")
-        },
+        description="Returns the steps in the order in which they were first recorded. A page has up to 2 MiB.",
+        parameters=[CURSOR],
+        responses={200: Returns(page(ref("Step")), "A page of steps, which may be empty.")},
     )
     @accepts_reference
     def get(self, request: Request, task_id: str) -> HttpResponse:
-        return self.respond({"items": [step_document(step) for step in steps.of_task(self.principal, task_id)]})
+        return self.respond_with_page(
+            ["task steps", self.principal.namespace_id, self.kwargs["task_id"]],  # as sent: it may be a reference
+            lambda _limit, after: step_reads.of_task(self.principal, task_id, after),
+            step_document,
+        )
 
 
 class TaskAttempts(Endpoint):

@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from django.conf import settings
-from django.db.models import F
+from django.db.models import F, OuterRef, Subquery
 
 from tasks_app.contract.child_counts import by_outcome
 from tasks_app.databases import dialect
@@ -25,9 +25,12 @@ from tasks_app.domain.retention import kind
 from tasks_app.domain.retention.kind import US_PER_DAY, Found, assumed_now, delete_statement
 from tasks_app.domain.retention.pacing import ROWS_MAX
 from tasks_app.domain.workflows.inheritance import NEVER_STARTED
-from tasks_app.models import Child, Descendant, PrunedChildren, SequencePlace, Task
+from tasks_app.limits import KIB
+from tasks_app.models import Child, Descendant, PrunedChildren, SequencePlace, Step, Task
 from tasks_app.states import Steps, TaskState
 
+STEP_ROWS_MAX: Final = 5_000  # that one batch deletes, unless a single task has more
+STEP_BYTES_MAX: Final = 16 * KIB * KIB
 # Whether the task `t` has a child, or a descendant that is linked to it.
 _HAS_LINKS: Final = (
     "(SELECT g.parent_id FROM orbit_child g WHERE g.parent_id = t.task_id LIMIT 1) IS NOT NULL"
@@ -42,6 +45,7 @@ class _OldTask(NamedTuple):
     attention: str | None  # Among ended tasks, only dead letters have it.
     sequence_key: str | None
     replayed_as: str | None
+    steps: int
 
 
 def dead_letters_days() -> int:
@@ -52,7 +56,7 @@ def find_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Found:
     """Reads up to `size` tasks that come after the ID `after`, and returns those that can be deleted."""
     # The time comes from `cutoff` instead of the clock, because `is_behind` asks what was overdue a day ago.
     now_us = assumed_now(cutoff, settings.ORBIT.retain_tasks_days)
-    columns = "finished_at, attempts, attention, sequence_key, replayed_as"
+    columns = "finished_at, attempts, attention, sequence_key, replayed_as, steps"
     rows, continue_after = kind.oldest_rows(tx, "orbit_task", "task_id", columns, after, cutoff, size)
     tasks = [_OldTask(*row) for row in rows]
 
@@ -61,6 +65,7 @@ def find_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Found:
     live_tops = _with_live_descendants(tx, expired, now_us)
     expired = [task for task in expired if task.task_id not in live_tops]
     task_ids = _first_within_attempt_limit(expired)
+    task_ids = first_within_step_limit(task_ids, with_steps={task.task_id for task in expired if task.steps})
     if len(task_ids) < len(expired):  # The next batch must find the rest again.
         continue_after = task_ids[-1]
     return Found(_not_needed_by_parents(task_ids, now_us), continue_after)
@@ -108,6 +113,26 @@ def _first_within_attempt_limit(tasks: Sequence[_OldTask]) -> list[str]:
             break
         task_ids.append(task.task_id)
     return task_ids
+
+
+def first_within_step_limit(task_ids: Sequence[str], *, with_steps: Collection[str]) -> list[str]:
+    """Returns the first tasks whose steps one batch may delete, and at least one."""
+    if not with_steps:
+        return list(task_ids)
+    last_step = Step.objects.filter(task_id=OuterRef("pk")).order_by("-number")
+    workflows = with_ids(Task, with_steps).annotate(
+        rows=Subquery(last_step.values("number")[:1]), size=Subquery(last_step.values("total_step_bytes")[:1])
+    )
+    # The steps of earlier releases have no totals, and are small.
+    totals = {task_id: (rows or 0, size or 0) for task_id, rows, size in workflows.values_list("pk", "rows", "size")}
+    all_rows = all_bytes = 0
+    for count, task_id in enumerate(task_ids):
+        rows, size = totals.get(task_id, (0, 0))
+        all_rows += rows
+        all_bytes += size
+        if count and (all_rows > STEP_ROWS_MAX or all_bytes > STEP_BYTES_MAX):
+            return list(task_ids[:count])
+    return list(task_ids)
 
 
 def _not_needed_by_parents(task_ids: Sequence[str], now_us: int) -> list[str]:

@@ -50,18 +50,23 @@ def find_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
     # Tasks that are also past the period of all tasks are left to `old_tasks.find_tasks`. `assumed_now` gives the time
     # for which `cutoff` was computed.
     tasks_cutoff = assumed_now(cutoff, days) - settings.ORBIT.retain_tasks_days * US_PER_DAY
-    columns = "state, finished_at, parent_task_id"
+    columns = "state, finished_at, parent_task_id, steps"
     rows, continue_after = kind.oldest_rows(tx, "orbit_task", "task_id", columns, after, cutoff, size)
     parent_by_task = {
         task_id: parent_id
-        for task_id, state, finished_at, parent_id in rows
+        for task_id, state, finished_at, parent_id, _ in rows
         if state == TaskState.SUCCEEDED and tasks_cutoff <= finished_at < cutoff
     }
     for task_id in _needed_attention(parent_by_task):
         del parent_by_task[task_id]
     needed = _still_needed(tx, parent_by_task, cutoff)
-    may_expire_later = any(finished_at is None or finished_at >= cutoff for _, _, finished_at, _ in rows)
-    return Found(sorted(parent_by_task.keys() - needed), continue_after, needs_revisit=may_expire_later or bool(needed))
+    may_expire_later = any(finished_at is None or finished_at >= cutoff for _, _, finished_at, _, _ in rows)
+    expired = parent_by_task.keys() - needed
+    with_steps = expired & {task_id for task_id, *_, steps in rows if steps}
+    task_ids = old_tasks.first_within_step_limit(sorted(expired), with_steps=with_steps)
+    if len(task_ids) < len(expired):  # The next batch must find the rest again.
+        continue_after = task_ids[-1]
+    return Found(task_ids, continue_after, needs_revisit=may_expire_later or bool(needed))
 
 
 def find_overdue_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:

@@ -17,7 +17,8 @@ from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, database_now_us, run_transaction
 from tasks_app.domain.controls.replays import was_undone
 from tasks_app.domain.core.ledger.watches import awaits_on_settled
-from tasks_app.domain.workflows.step_records import conceal
+from tasks_app.domain.retention.pacing import ROWS_MAX
+from tasks_app.domain.workflows.step_records import conceal, has_deferred_result, outline
 from tasks_app.domain.workflows.steps import result_bytes
 from tasks_app.instants import to_datetime
 from tasks_app.models import Attempt, Ending, Erasure, Event, Inquiry, Step, Task, TaskLog
@@ -109,10 +110,23 @@ def _erase_reports(task: Task) -> None:
         TaskLog.objects.filter(pk=attempt.pk).delete()
     _erase_progress_messages(task)
     Inquiry.objects.filter(pk=task.pk).update(message=None)
-    steps = list(Step.objects.filter(task_id=task.pk).order_by("number"))
+    _erase_steps(task)
+
+
+def _erase_steps(task: Task) -> None:
+    rows = Step.objects.filter(task_id=task.pk)
+    steps = outline(rows.order_by("number"))
+    loaded = {step.pk: step.result for step in steps if not has_deferred_result(step)}
     conceal(steps)
+    by_result: defaultdict[str | None, list[str]] = defaultdict(list)
     for step in steps:
-        Step.objects.filter(pk=step.pk).update(result=step.result, size=result_bytes(step.result), reconcile_call=None)
+        is_changed = step.result != loaded[step.pk] if step.pk in loaded else not has_deferred_result(step)
+        if is_changed:
+            by_result[step.result].append(step.pk)
+    for result, step_ids in by_result.items():
+        for batch in batched(step_ids, ROWS_MAX, strict=False):
+            with_ids(Step, batch).update(result=result, size=result_bytes(result))
+    rows.exclude(reconcile_call=None).update(reconcile_call=None)
 
 
 def _erase_progress_messages(task: Task) -> None:

@@ -7,19 +7,21 @@ An `Activity` is one step, wait or gather, with the `first` and the `last` of it
 """
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import batched
 from typing import Any, Final
 
 from django.db.models import Q, QuerySet, Subquery
 
 from tasks_app import errors, ids
 from tasks_app.contract import gathers
+from tasks_app.databases import dialect
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.queries.tree_links import in_batches
-from tasks_app.domain.workflows import step_records, steps
+from tasks_app.domain.workflows import step_records, step_totals, steps
 from tasks_app.domain.workflows.children import is_flow
 from tasks_app.domain.workflows.step_records import Activity, Kind
 from tasks_app.instants import to_datetime
@@ -27,6 +29,7 @@ from tasks_app.limits import SIGNAL_PREFIX
 from tasks_app.models import IdempotencyRecord, Operation, Step, Task
 from tasks_app.states import Steps, StepState, TaskState
 
+_COPIES_PER_STATEMENT: Final = 200
 # The children that a replay of their parent submits again. A superseded child has left its work to a later call.
 NEVER_STARTED: Final = Q(
     state__in=[TaskState.CANCELED, TaskState.EXPIRED], attempts=0, superseded_by=None, replayed_as=None
@@ -75,7 +78,9 @@ class Records:
     """
 
     def __init__(self, task_id: str) -> None:
-        self.all = list(Step.objects.filter(task_id=task_id, state__in=steps.FINISHED).order_by("number"))
+        self.all = step_records.outline(
+            Step.objects.filter(task_id=task_id, state__in=steps.FINISHED).order_by("number")
+        )
         self.unsaved = _interrupted_gathers(task_id, self.all)
         self.all += self.unsaved
         self._activities = step_records.decode(self.all)
@@ -157,12 +162,12 @@ def _interrupted_gathers(task_id: str, recorded: Sequence[Step]) -> list[Step]:
     """
     receipts = _gather_receipts(task_id)
     children = {key: str(child_id) for key, child_id in receipts.values_list("idempotency_key", "task_id")}
-    results = {step.name: step.result or "null" for step in recorded}
+    by_name = {step.name: step for step in recorded}
 
     def parsed_result(name: str) -> Any:
-        return json.loads(results[name], parse_int=float)  # `int` refuses very long numbers.
+        return json.loads(by_name[name].result or "null", parse_int=float)  # `int` refuses very long numbers.
 
-    parts = gathers.unrecorded_parts(task_id, children, results, parsed_result)
+    parts = gathers.unrecorded_parts(task_id, children, by_name, parsed_result)
     return _unsaved_parts(parts, first_number=max((step.number for step in recorded), default=0) + 1)
 
 
@@ -225,35 +230,50 @@ def has_entered_result(task_id: str) -> bool:
 
 
 def replay_steps_status(source_id: str, edits: Edits) -> Steps:
-    states = {step.state for step in _records_for_replay(source_id, Records(source_id), edits)}
+    totals = _totals_of(_records_for_replay(source_id, Records(source_id), edits))
     if edits.signal is not None and edits.signal.payload is not None:
-        states.add(StepState.SIGNAL)
-    return steps.status_of(states)
+        totals.signals += 1
+    return totals.status
+
+
+def _totals_of(records: Iterable[Step]) -> step_totals.Totals:
+    totals = step_totals.Totals()
+    for step in records:
+        totals.add(step.name, step.state, step.size)
+        totals.last_number = max(totals.last_number, step.number)
+    return totals
 
 
 def copy_to_replay(tx: Tx, source_id: str, task_id: str, status: Steps, edits: Edits, actor: Actor) -> None:
     records = Records(source_id)
-    copies = _records_for_replay(source_id, records, edits)
-    # Unsaved records were not checked against the size of a WebSocket frame when the original ran.
-    if any(not step.step_id for step in copies):
-        _require_room_in_frame(copies, "steps")
+    inherited = _records_for_replay(source_id, records, edits)
+    stored = [step for step in inherited if step.step_id]
+    unsaved = [step for step in inherited if not step.step_id]
     if edits.signal is not None and edits.signal.payload is not None:
         name, payload = SIGNAL_PREFIX + edits.signal.name, edits.signal.payload
         number = records.number_of_signal(edits.signal.name)
         corrected = Step(name=name, number=number, state=StepState.SIGNAL, result=payload, decided_by=actor.name)
         corrected.size = steps.result_bytes(payload)
-        corrected.done_at = to_datetime(tx.now_us)
-        copies = sorted([*copies, corrected], key=lambda step: step.number)
-        _require_room_in_frame(copies, "payload")
-    for step in copies:
+        unsaved.append(corrected)
+    for batch in batched(stored, _COPIES_PER_STATEMENT, strict=False):
+        _copy_rows(tx, [step.step_id for step in batch], task_id)
+    for step in unsaved:
         step.step_id = ids.new_id(tx.now_us)
         step.task_id = task_id
         step.attempt = 0  # No attempt of the replay has recorded it.
-        step.done_at = step.done_at or to_datetime(tx.now_us)
-    Step.objects.bulk_create(copies)
+        step.done_at = to_datetime(tx.now_us)
+    Step.objects.bulk_create(unsaved)
+    tx.execute(*step_totals.update(task_id, _totals_of([*stored, *unsaved])))
     Task.objects.filter(task_id=task_id).update(steps=status)
 
 
-def _require_room_in_frame(records: Sequence[Step], field: str) -> None:
-    if sum(steps.entry_bytes(step.name, step.size) for step in records) > steps.STEPS_BYTES_MAX:
-        raise errors.FailedPrecondition.about(field, steps.FRAME_FULL, steps.FRAME_FULL)
+def _copy_rows(tx: Tx, step_ids: Sequence[str], task_id: str) -> None:
+    """Copies rows to a task, with the attempt 0. The results can be large, so they do not leave the database."""
+    new_id, new_id_params = dialect.case_by_id("step_id", [(step_id, ids.new_id(tx.now_us)) for step_id in step_ids])
+    changed = ("step_id", "task_id", "attempt", *step_totals.COLUMNS)
+    same = ", ".join(field.attname for field in Step._meta.fields if field.attname not in changed)
+    tx.execute(
+        f"INSERT INTO orbit_step (step_id, task_id, attempt, {same}) SELECT {new_id}, %s, 0, {same}"
+        f" FROM orbit_step{tx.dialect.force_primary_key()} WHERE step_id IN ({dialect.placeholders(step_ids)})",
+        [*new_id_params, task_id, *step_ids],
+    )

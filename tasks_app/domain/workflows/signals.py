@@ -4,6 +4,7 @@ import hashlib
 import json
 
 from tasks_app import ids
+from tasks_app.contract.signal_limits import reached_limit
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_insert_transaction, run_transaction
 from tasks_app.domain.audit import Actor
@@ -13,8 +14,8 @@ from tasks_app.domain.core.submission import duplicates
 from tasks_app.domain.queries.tree_links import chains
 from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.domain.workflows import steps, waits
-from tasks_app.errors import AlreadyExists, FailedPrecondition, IdempotencyConflict, limit_reached
-from tasks_app.limits import SIGNAL_PREFIX, SIGNALS_BYTES_MAX, SIGNALS_MAX
+from tasks_app.errors import AlreadyExists, IdempotencyConflict, limit_reached
+from tasks_app.limits import SIGNAL_PREFIX, step_entry_bytes
 from tasks_app.models import IdempotencyRecord, Operation, Step, Task
 from tasks_app.observability import telemetry
 from tasks_app.states import FINAL_STATES, Action, EventType, StepState
@@ -96,31 +97,12 @@ def _deliver(ledger: Ledger, row: TaskRow, name: str, payload: str) -> None:
         raise AlreadyExists.about("name", "was already sent", "the task has already received this signal")
     wait = waits.current(row)
     is_awaited = wait is not None and name in json.loads(wait.signals)
-    if not is_awaited:
-        _require_room_for_early_signal(task_steps, steps.entry_bytes(step_name, len(payload.encode())))
-    try:
-        task_steps.put(step_name, StepState.SIGNAL, payload)
-    except steps.StepRefused as refused:
-        raise FailedPrecondition.about("name", refused.message, refused.message) from None
+    added_bytes = step_entry_bytes(step_name, steps.result_bytes(payload))
+    totals = task_steps.totals
+    if limit := reached_limit(totals.signals, totals.signal_bytes, added_bytes, is_awaited=is_awaited):
+        raise limit_reached(limit.name, limit.message, maximum=limit.maximum, current=limit.current)
+    task_steps.put(step_name, StepState.SIGNAL, payload)
     changes = steps.write(ledger, [task_steps])[row.task_id]
     ledger.note(row, event=EventType.SIGNALED, data={"signal": name}, changes=changes)
     if is_awaited:
         waits.wake(ledger, row)
-
-
-def _require_room_for_early_signal(task_steps: steps.TaskSteps, added_bytes: int) -> None:
-    """Limits the signals that the task does not wait for yet, to keep room in the frame for steps and awaited ones."""
-    count = task_steps.counts[StepState.SIGNAL]
-    if count >= SIGNALS_MAX:
-        message = (
-            f"the task has {count} signals and the limit is {SIGNALS_MAX}; "
-            "send this signal again when the task waits for it"
-        )
-        raise limit_reached("signals", message, maximum=SIGNALS_MAX, current=count)
-    used_bytes = steps.bytes_of_signals(task_steps.tx, task_steps.row.task_id) if count else 0
-    if used_bytes + added_bytes > SIGNALS_BYTES_MAX:
-        message = (
-            f"the task's signals would exceed the limit of {SIGNALS_BYTES_MAX} bytes; "
-            "send this signal again when the task waits for it"
-        )
-        raise limit_reached("signal_bytes", message, maximum=SIGNALS_BYTES_MAX, current=used_bytes)

@@ -30,6 +30,9 @@ from enum import Enum
 from hashlib import blake2b
 from typing import Final
 
+from django.db.models import Case, F, Q, QuerySet, TextField, When
+from django.db.models.functions import Substr
+
 from tasks_app.limits import SIGNAL_PREFIX
 from tasks_app.models import Step, Task
 from tasks_app.states import StepState, WaitKind
@@ -47,6 +50,8 @@ _EXCEPTION: Final = re.compile(r"exception \d+ of step [0-9a-f]{16}")
 _FAILED_TRY: Final = re.compile(r"try \d+ of step [0-9a-f]{16}")
 _SIGNAL_WAIT: Final = re.compile(r"wait \d+ for signals [0-9a-f]{16}")
 _ID_DIGITS: Final = 32
+_SHORT_RESULT_BYTES: Final = 128  # A deadline is shorter.
+_GATHER_OPENINGS: Final = ('{"parent":', '{"children')  # They have the same length.
 
 
 class Kind(Enum):
@@ -87,10 +92,32 @@ def wait_kind_of_old_worker(result: str | None) -> str | None:
 def activities(task: Task, awaited_signals: list[str]) -> list[Activity]:
     if not task.steps:
         return []
-    steps = Step.objects.filter(task_id=task.task_id).exclude(state=StepState.UNDONE).order_by("number")
+    steps = outline(Step.objects.filter(task_id=task.task_id).exclude(state=StepState.UNDONE).order_by("number"))
     if task.is_sensitive:
         conceal(steps)
     return decode(steps, awaited_signals)
+
+
+def outline(steps: QuerySet[Step]) -> list[Step]:
+    """Returns the records with only those results that `decode` needs. The others, which can be large, are deferred."""
+    is_needed = (
+        Q(size__lte=_SHORT_RESULT_BYTES)
+        | Q(state=StepState.SIGNAL)
+        | Q(name__startswith="exception ")
+        | Q(name__contains=" for signals ")
+        | Q(opening__in=_GATHER_OPENINGS)
+    )
+    needed_result = Case(When(is_needed, then=F("result")), output_field=TextField())
+    with_opening = steps.alias(opening=Substr("result", 1, len(_GATHER_OPENINGS[0]), output_field=TextField()))
+    records = list(with_opening.defer("result").annotate(needed_result=needed_result))
+    for step in records:
+        if step.needed_result is not None or not step.size:
+            step.result = step.needed_result
+    return records
+
+
+def has_deferred_result(step: Step) -> bool:
+    return "result" not in vars(step)  # `get_deferred_fields` is too slow for thousands of records.
 
 
 def conceal(steps: Iterable[Step]) -> None:
@@ -99,7 +126,7 @@ def conceal(steps: Iterable[Step]) -> None:
         if activity.kind is Kind.EXCEPTION:
             exception = {"classes": [activity.error.partition(":")[0]], "message": ""}
             activity.first.result = json.dumps({"step": activity.name, "exception": exception})
-        elif activity.kind is Kind.STEP and activity.first.result is not None:
+        elif activity.kind is Kind.STEP and activity.first.state == StepState.DONE:
             activity.first.result = "null"
         elif activity.kind is Kind.GATHER and activity.last is not None:
             activity.last.result = "null"
@@ -141,6 +168,10 @@ def is_branch_child(name: str) -> bool:
 
 def is_failed_try(name: str) -> bool:
     return _FAILED_TRY.fullmatch(name) is not None
+
+
+def result_marker_name(step: str) -> str:
+    return f"result of step {_digest(step)}"
 
 
 def _digest(name: str) -> str:
@@ -230,12 +261,12 @@ def _numbered_wait(step: Step, records: Mapping[str, Step]) -> Activity | None:
 
 def _wait_members(step: Step, records: Mapping[str, Step]) -> dict[str, str]:
     """Returns the parsed result if it may be that of a sleep, signal wait or gather, or else {}."""
-    if step.begun_at is not None:  # Only a once-only step has it.
+    if step.begun_at is not None or has_deferred_result(step):  # Only a once-only step has `begun_at`.
         return {}
     text = step.result or ""
     if not text.startswith("{") or not ('"until"' in text or '"children"' in text):
         return {}
-    if f"result of step {_digest(step.name)}" in records:
+    if result_marker_name(step.name) in records:
         return {}
     members = json.loads(text, parse_int=float)  # `int` refuses very long numbers.
     return members if all(isinstance(value, str) for value in members.values()) else {}

@@ -1,4 +1,4 @@
-"""Records and reads the steps of tasks.
+"""Records the steps of tasks.
 
 Workers report these events:
 
@@ -8,10 +8,9 @@ Workers report these events:
 """
 
 import json
-from collections import Counter
-from collections.abc import Collection, Container, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from itertools import accumulate
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import batched
 from operator import attrgetter
 from typing import Any
 
@@ -21,24 +20,31 @@ from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.core.ledger import restored
 from tasks_app.domain.core.ledger.transitions import Ledger
 from tasks_app.domain.core.records import inquiry_rows
-from tasks_app.domain.core.records.rows import LockedTasks, TaskRow, require_own
-from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.domain.workflows.step_records import Kind, conceal, decode, wait_kind_of_old_worker
+from tasks_app.domain.core.records.rows import LockedTasks, TaskRow
+from tasks_app.domain.workflows import step_records, step_totals
+from tasks_app.domain.workflows.step_records import Kind, wait_kind_of_old_worker
+from tasks_app.domain.workflows.step_totals import Totals
 from tasks_app.instants import format_rfc3339
-from tasks_app.limits import FRAME_BYTES_MAX, KIB, NAME_LENGTH_MAX, STEP_RESULTS_BYTES_MAX, STEPS_MAX
-from tasks_app.models import Step, Task
+from tasks_app.limits import (
+    STEP_OVERRUN_BYTES_MAX,
+    STEP_RESULTS_BYTES_MAX,
+    STEP_VALUE_BYTES_MAX,
+    STEPS_MAX,
+    UNPAGED_STEP_RESULTS_BYTES_MAX,
+    UNPAGED_STEPS_MAX,
+    step_entry_bytes,
+)
+from tasks_app.models import Step
 from tasks_app.observability import telemetry
-from tasks_app.rules.attempt_items import Answer, RecordedStep, Result, StartItem, StepEvent, StepItem
+from tasks_app.rules.attempt_items import Answer, Result, StepEvent, StepItem
 from tasks_app.states import EventType, Steps, StepState
 
 CONFLICT, LIMIT = "STEP_CONFLICT", "STEP_LIMIT"  # the codes of StepRefused
-STEPS_BYTES_MAX = FRAME_BYTES_MAX - 64 * KIB  # per response to `start`; the steps of a single task always fit
-_ENTRY_BYTES = 64  # overhead of a step in a message, excluding its name and result
-_ENTRY_BYTES_MAX = _ENTRY_BYTES + 4 * NAME_LENGTH_MAX
 # ends the name of an *outcome copy*, a step that caches the outcomes of a gather's children
 _OUTCOMES_SUFFIX = ":ended"
+_COPIES_PER_READ = 16
+_UNPAGED = ", unless its worker reads steps in pages, as the latest SDK does"
 FINISHED = (StepState.DONE, StepState.SIGNAL)
-FRAME_FULL = f"a task's steps and signals must not exceed {STEPS_BYTES_MAX} bytes in total, including their names"
 
 
 class StepRefused(Exception):
@@ -140,12 +146,9 @@ class TaskSteps:
 
     tx: Tx
     row: TaskRow
+    totals: Totals
     steps: dict[str, _Step] = field(default_factory=dict)
-    counts: Counter[str] = field(default_factory=Counter)
-    sizes: Counter[str] = field(default_factory=Counter)  # bytes of results, by state
-    last_number: int = 0
     changed: set[str] = field(default_factory=set)
-    copies: list[_Step] | None = None  # the cache of `_outcome_copies`; loaded only at a limit
 
     def report(self, item: StepItem) -> Answer:
         """Applies a worker's event, and returns RECORDED or ALREADY. Raises StepRefused."""
@@ -159,9 +162,9 @@ class TaskSteps:
             raise StepRefused(CONFLICT, f"step {item.name!r} is not open")
         if before == StepState.DONE:
             raise StepRefused(CONFLICT, f"step {item.name!r} is done")
-        if item.event is StepEvent.BEGUN and self.counts[StepState.OPEN]:
+        if item.event is StepEvent.BEGUN and self.totals.open:
             raise StepRefused(CONFLICT, "another step is open: report its outcome first")
-        step = self.put(item.name, after, result)
+        step = self.put(item.name, after, result, is_paged=item.reads_pages)
         step.reconcile_after_ms, step.reconcile_call = item.reconcile_after_ms, item.reconcile_call
         step.wait_kind = item.wait_kind or wait_kind_of_old_worker(result)
         return Answer.RECORDED
@@ -175,28 +178,28 @@ class TaskSteps:
         is_first_start = item.event is StepEvent.BEGUN and (step is None or step.begun_at is None)
         return is_first_start and self.row.may_have_run
 
-    def put(self, name: str, state: StepState, result: str | None) -> _Step:
-        """Creates or changes a record in memory, for `write` to store. Raises StepRefused at a limit."""
+    def put(self, name: str, state: StepState, result: str | None, *, is_paged: bool = True) -> _Step:
+        """Creates or changes a record in memory, for `write` to store. Raises StepRefused at a limit.
+
+        Without `is_paged`, the lower limits of a worker that reads no pages apply.
+        """
         step, now_us = self.steps.get(name), self.tx.now_us
         size = result_bytes(result)
         is_new = step is None or step.state == StepState.UNDONE
         added_bytes = size if step is None else max(0, size - step.size)
+        if size > STEP_VALUE_BYTES_MAX:
+            raise StepRefused(LIMIT, f"the result of a step must not exceed {STEP_VALUE_BYTES_MAX} bytes")
         if state in (StepState.OPEN, StepState.DONE):
-            is_outcome_copy = name.endswith(_OUTCOMES_SUFFIX)
-            if not is_outcome_copy:  # One copy does not displace another.
-                self._make_room(added_bytes, is_new=is_new)
-            self._require_budget(added_bytes, is_new=is_new)
-        if state is not StepState.UNDONE:
-            self._require_room_in_frame(entry_bytes(name, size) if is_new else added_bytes)
+            self._require_budget(name, state, int(is_new), added_bytes, is_paged=is_paged)
+            if not is_paged:
+                self._require_room_in_frame(step_entry_bytes(name, size) if is_new else added_bytes)
         if step is None:
-            self.last_number += 1
-            step = _Step(self.row.task_id, name, ids.new_id(now_us), self.last_number, state.value)
+            self.totals.last_number += 1
+            step = _Step(self.row.task_id, name, ids.new_id(now_us), self.totals.last_number, state.value)
             self.steps[name] = step
         else:
-            self.counts[step.state] -= 1
-            self.sizes[step.state] -= step.size
-        self.counts[state] += 1
-        self.sizes[state] += size
+            self.totals.add(name, step.state, step.size, times=-1)
+        self.totals.add(name, state, size)
         if state is StepState.OPEN:
             step.begun_at = now_us
         step.state = state.value
@@ -208,60 +211,79 @@ class TaskSteps:
         self.changed.add(name)
         return step
 
-    def _make_room(self, added_bytes: int, *, is_new: bool) -> None:
-        """Drops outcome copies, if that lets a step fit within the limits. A worker then reads the outcomes again."""
-        added_steps = 1 if is_new else 0
-        excess_steps = self.counts[StepState.OPEN] + self.counts[StepState.DONE] + added_steps - STEPS_MAX
-        excess_bytes = self.sizes[StepState.DONE] + added_bytes - STEP_RESULTS_BYTES_MAX
+    def _require_budget(self, name: str, state: StepState, steps: int, added_bytes: int, *, is_paged: bool) -> None:
+        """Enforces the limits on steps. Signals do not count, because other clients send them, and have their own."""
+        if not is_paged:
+            steps_max, bytes_max, advice = UNPAGED_STEPS_MAX, UNPAGED_STEP_RESULTS_BYTES_MAX, _UNPAGED
+        else:
+            steps_max, bytes_max, advice = STEPS_MAX, STEP_RESULTS_BYTES_MAX, ""
+        allowed_bytes = bytes_max
+        if is_paged and state is StepState.OPEN:
+            allowed_bytes -= 1  # Its result is still to come.
+        elif is_paged:
+            allowed_bytes += STEP_OVERRUN_BYTES_MAX
+        excess_steps = self.totals.steps + steps - steps_max if steps else 0
+        excess_bytes = self.totals.done_bytes + added_bytes - allowed_bytes
         if excess_steps <= 0 and excess_bytes <= 0:
             return
-        copies = [copy for copy in self._outcome_copies if copy.state == StepState.DONE]
-        for count, freed_bytes in enumerate(accumulate(copy.size for copy in copies), start=1):
-            if count >= excess_steps and freed_bytes >= excess_bytes:
-                for copy in copies[:count]:
-                    self.put(copy.name, StepState.UNDONE, None)
-                return
+        is_outcome_copy = name.endswith(_OUTCOMES_SUFFIX)
+        if not is_outcome_copy and self._make_room(excess_steps, excess_bytes):  # One copy does not displace another.
+            return
+        if excess_steps > 0:
+            raise StepRefused(LIMIT, f"a task can have at most {steps_max} steps{advice}")
+        raise StepRefused(LIMIT, f"the results of a task's steps must not exceed {bytes_max} bytes in total{advice}")
 
-    @property
-    def _outcome_copies(self) -> list[_Step]:
-        """The outcome copies, in the order in which to drop them.
+    def _make_room(self, excess_steps: int, excess_bytes: int) -> bool:
+        """Drops outcome copies, and returns True, if that removes the excess. Workers can read the outcomes again."""
+        dropped = []
+        for copy in self._outcome_copies():
+            dropped.append(copy.name)
+            excess_bytes -= copy.size
+            if len(dropped) >= excess_steps and excess_bytes <= 0:
+                for name in dropped:
+                    self.put(name, StepState.UNDONE, None)
+                return True
+        return False
+
+    def _outcome_copies(self) -> Iterator[_Step]:
+        """Yields the outcome copies in the order in which to drop them, and reads only as many as are taken.
 
         The largest come first. Those with a failure come last, because a child's replay can change its outcome.
         """
-        if self.copies is None:
-            activities = decode(Step.objects.filter(task_id=self.row.task_id, state=StepState.DONE))
-            names = [
-                activity.last.name
-                for activity in activities
-                if activity.kind is Kind.GATHER and activity.last is not None
-            ]
-            if names:
-                # The steps that are already loaded take precedence, because this transaction may have changed them.
-                self.steps = load(self.tx, [self.row], names)[self.row.task_id].steps | self.steps
-            copies = [self.steps[name] for name in names]
-            self.copies = sorted(copies, key=lambda copy: (_has_failure(copy), -copy.size))
-        return self.copies
-
-    def _require_budget(self, added_bytes: int, *, is_new: bool) -> None:
-        """Enforces the limits on steps. Signals do not count, because other clients send them, and have their own."""
-        if is_new and self.counts[StepState.OPEN] + self.counts[StepState.DONE] >= STEPS_MAX:
-            raise StepRefused(LIMIT, f"a task can have at most {STEPS_MAX} steps")
-        if self.sizes[StepState.DONE] + added_bytes > STEP_RESULTS_BYTES_MAX:
-            message = f"the results of a task's steps must not exceed {STEP_RESULTS_BYTES_MAX} bytes in total"
-            raise StepRefused(LIMIT, message)
+        done = Step.objects.filter(task_id=self.row.task_id, state=StepState.DONE)
+        candidates = done.filter(name__endswith=_OUTCOMES_SUFFIX).order_by("-size", "number")
+        with_failure = []
+        for names in batched(candidates.values_list("name", flat=True), _COPIES_PER_READ, strict=False):
+            gathers = [name.removesuffix(_OUTCOMES_SUFFIX) for name in names]
+            markers = map(step_records.result_marker_name, gathers)
+            activities = step_records.decode(step_records.outline(done.filter(name__in=[*gathers, *markers])))
+            real_gathers = {activity.first.name for activity in activities if activity.kind is Kind.GATHER}
+            # The steps that are already loaded take precedence, because this transaction may have changed them.
+            self.steps = load(self.tx, [self.row], names)[self.row.task_id].steps | self.steps
+            for name, gather in zip(names, gathers, strict=True):
+                copy = self.steps[name]
+                if gather not in real_gathers or copy.state != StepState.DONE:
+                    continue
+                if _has_failure(copy):
+                    with_failure.append(copy)
+                else:
+                    yield copy
+        yield from with_failure
 
     def _require_room_in_frame(self, added_bytes: int) -> None:
         # The query is skipped if the steps fit even with the longest names.
-        upper_bound = self.sizes.total() + _ENTRY_BYTES_MAX * self.counts.total()
-        if not added_bytes or upper_bound + added_bytes <= STEPS_BYTES_MAX:
+        totals, bytes_max = self.totals, step_totals.UNPAGED_BYTES_MAX
+        upper_bound = totals.done_bytes + totals.signal_bytes + step_totals.ENTRY_BYTES_MAX * totals.steps
+        if not added_bytes or upper_bound + added_bytes <= bytes_max:
             return
-        sql = f"SELECT COALESCE(SUM({_entry_bytes_sql(self.tx)}), 0) FROM orbit_step WHERE task_id = %s"
+        sql = f"SELECT COALESCE(SUM({step_totals.entry_bytes_sql(self.tx)}), 0) FROM orbit_step WHERE task_id = %s"
         ((stored_bytes,),) = self.tx.rows(sql, [self.row.task_id])
-        if int(stored_bytes) + added_bytes + self._unwritten_bytes() > STEPS_BYTES_MAX:
-            raise StepRefused(LIMIT, FRAME_FULL)
+        if int(stored_bytes) + added_bytes + self._unwritten_bytes() > bytes_max:
+            rule = f"a task's steps and signals must not exceed {bytes_max} bytes in total, including their names"
+            raise StepRefused(LIMIT, f"{rule}{_UNPAGED}")
 
     def _unwritten_bytes(self) -> int:
-        return sum(entry_bytes(name, self.steps[name].size) for name in self.changed)
+        return sum(step_entry_bytes(name, self.steps[name].size) for name in self.changed)
 
 
 def _has_failure(copy: _Step) -> bool:
@@ -275,39 +297,19 @@ def result_bytes(result: str | None) -> int:
     return 0 if result is None or result == "null" else len(result.encode())
 
 
-def _entry_bytes_sql(tx: Tx) -> str:
-    # JSON escapes each quote and backslash in the name, which adds a byte.
-    quote, backslash = tx.dialect.character(34), tx.dialect.character(92)
-    escapes = f"LENGTH(name) - LENGTH(REPLACE(REPLACE(name, {quote}, ''), {backslash}, ''))"
-    return f"size + {tx.dialect.byte_length('name')} + {escapes} + {_ENTRY_BYTES}"
-
-
-def entry_bytes(name: str, size: int) -> int:
-    """Returns the size of a record in a frame. This must agree with `_entry_bytes_sql`."""
-    return size + len(name.encode()) + name.count('"') + name.count("\\") + _ENTRY_BYTES
-
-
-def bytes_of_signals(tx: Tx, task_id: str) -> int:
-    sql = f"SELECT COALESCE(SUM({_entry_bytes_sql(tx)}), 0) FROM orbit_step WHERE task_id = %s AND state = 'SIGNAL'"
-    return int(tx.rows(sql, [task_id])[0][0])
-
-
 def load(tx: Tx, rows: Iterable[TaskRow], names: Iterable[str]) -> dict[str, TaskSteps]:
     """Reads each task's totals, and its steps with these `names`."""
-    by_task = {row.task_id: TaskSteps(tx, row) for row in rows}
-    if not by_task:
-        return by_task
+    tasks = {row.task_id: row for row in rows}
+    if not tasks:
+        return {}
     names = sorted(names)
-    in_order, by_name = _of_tasks(tx, by_task), _of_tasks(tx, by_task, by_name=True)
-    totals, named = tx.queries(
-        (f"SELECT task_id, state, COUNT(*), SUM(size), MAX(number) {in_order} GROUP BY task_id, state", [*by_task]),
-        (f"SELECT {', '.join(_COLUMNS)} {by_name} AND name IN ({dialect.placeholders(names)})", [*by_task, *names]),
+    by_name = (
+        f"SELECT {', '.join(_COLUMNS)} FROM orbit_step{tx.dialect.force_unique_index('step_name_unique')}"
+        f" WHERE task_id IN ({dialect.placeholders(tasks)}) AND name IN ({dialect.placeholders(names)})"
     )
-    for task_id, state, count, size, number in totals:
-        task_steps = by_task[task_id]
-        task_steps.counts[state] = int(count)
-        task_steps.sizes[state] = int(size)
-        task_steps.last_number = max(task_steps.last_number, int(number))
+    last_rows, named = tx.queries(step_totals.query(tx, tasks), (by_name, [*tasks, *names]))
+    totals = step_totals.from_rows(tx, tasks.values(), last_rows)
+    by_task = {task_id: TaskSteps(tx, row, totals[task_id]) for task_id, row in tasks.items()}
     for values in named:
         step = _Step(*values)
         by_task[step.task_id].steps[step.name] = step
@@ -316,24 +318,21 @@ def load(tx: Tx, rows: Iterable[TaskRow], names: Iterable[str]) -> dict[str, Tas
 
 def write(ledger: Ledger, tasks: Iterable[TaskSteps]) -> dict[str, dict[str, Any]]:
     """Writes the changed steps, and returns the columns of each task that change with them."""
-    changed = [task for task in tasks if task.changed]
     values_of = attrgetter(*_COLUMNS)
-    rows = [values_of(task.steps[name]) for task in changed for name in sorted(task.changed)]
-    if rows:
-        ledger.also(*ledger.tx.dialect.insert_or_replace("orbit_step", "step_id", _COLUMNS, rows))
+    rows = []
     task_changes = {}
-    for task in changed:
-        states = {state for state, count in task.counts.items() if count > 0}
-        task_changes[task.row.task_id] = _task_changes(ledger.tx, task.row, status_of(states))
+    for task in tasks:
+        if not task.changed:
+            continue
+        changed = [task.steps[name] for name in sorted(task.changed)]
+        rows += [(*values_of(step), *task.totals.stored) for step in changed]
+        if all(step.number != task.totals.last_number for step in changed):
+            ledger.also(*step_totals.update(task.row.task_id, task.totals))
+        task_changes[task.row.task_id] = _task_changes(ledger.tx, task.row, task.totals.status)
+    if rows:
+        columns = (*_COLUMNS, *step_totals.COLUMNS)
+        ledger.also(*ledger.tx.dialect.insert_or_replace("orbit_step", "step_id", columns, rows))
     return task_changes
-
-
-def status_of(states: Container[str]) -> Steps:
-    if StepState.OPEN in states:
-        return Steps.OPEN
-    if StepState.DONE in states:
-        return Steps.RECORDED
-    return Steps.SIGNALS if StepState.SIGNAL in states else Steps.NONE
 
 
 def _task_changes(tx: Tx, row: TaskRow, status: Steps) -> dict[str, Any]:
@@ -368,76 +367,6 @@ def _handler_variant(tx: Tx, handler_ref: int, *, with_steps: bool) -> int:
         tx.execute(*tx.dialect.insert_ignore(insert))
         variants = tx.rows(find, [with_steps, handler_ref])
     return int(variants[0][0])
-
-
-def of_task(principal: Principal, task_id: str) -> list[Step]:
-    require_own(principal, task_id)
-    records = list(Step.objects.filter(task_id=task_id).exclude(state=StepState.UNDONE).order_by("number"))
-    if records and Task.objects.filter(task_id=task_id, is_sensitive=True).exists():
-        conceal(records)
-    return records
-
-
-class StartingSteps:
-    """The recorded steps that workers receive with the starts of one transaction."""
-
-    def __init__(self, tx: Tx, tasks: LockedTasks, items: Sequence[StartItem]) -> None:
-        self._tx = tx
-        self._items = items
-        sessions: dict[str, str] = {}
-        for item in items:
-            row = tasks.rows.get(item.ref.task_id)
-            if row is not None and row.steps and item.starter.supports_steps:
-                sessions[row.task_id] = item.starter.session_id
-        # The tasks whose steps do not fit into this response. The caller refuses their starts for now.
-        self.too_large = _exceeding_frame_limit(tx, sessions) if sessions else set()
-        self._fitting = sessions.keys() - self.too_large
-
-    def add_to(self, results: list[Result]) -> list[Result]:
-        if not self._fitting:
-            return results
-        by_task = _for_workers(self._tx, self._fitting)
-        return [
-            replace(result, steps=by_task.get(item.ref.task_id, ())) if result.answer is Answer.STARTED else result
-            for item, result in zip(self._items, results, strict=True)
-        ]
-
-
-def _exceeding_frame_limit(tx: Tx, sessions: Mapping[str, str]) -> set[str]:
-    """Returns the tasks whose steps do not fit into the response to a worker that starts several tasks at once.
-
-    `sessions` maps each task to the session that starts it.
-    """
-    sizes = tx.rows(
-        f"SELECT task_id, SUM({_entry_bytes_sql(tx)}) {_of_tasks(tx, sessions)} AND state <> 'UNDONE' GROUP BY task_id",
-        list(sessions),
-    )
-    bytes_by_session: Counter[str] = Counter()
-    exceeding = set()
-    for task_id, size in sorted(sizes):
-        session_id = sessions[task_id]
-        if bytes_by_session[session_id] and bytes_by_session[session_id] + size > STEPS_BYTES_MAX:
-            exceeding.add(task_id)
-        else:
-            bytes_by_session[session_id] += int(size)
-    return exceeding
-
-
-def _for_workers(tx: Tx, task_ids: Collection[str]) -> dict[str, tuple[RecordedStep, ...]]:
-    found: dict[str, tuple[RecordedStep, ...]] = {}
-    columns = "task_id, name, state, result, wait_kind"
-    sql = f"SELECT {columns} {_of_tasks(tx, task_ids)} AND state <> 'UNDONE' ORDER BY task_id, number"
-    for task_id, name, state, result, wait_kind in tx.rows(sql, sorted(task_ids)):
-        found[task_id] = (*found.get(task_id, ()), RecordedStep(name, state == StepState.OPEN, result, wait_kind))
-    return found
-
-
-def _of_tasks(tx: Tx, task_ids: Collection[str], *, by_name: bool = False) -> str:
-    if by_name:
-        index = tx.dialect.force_unique_index("step_name_unique")
-    else:
-        index = tx.dialect.force_index("step_in_order")
-    return f"FROM orbit_step{index} WHERE task_id IN ({dialect.placeholders(task_ids)})"
 
 
 def open_step(task_id: str) -> Step | None:

@@ -114,9 +114,12 @@ def _throttled_due_at(tx: Tx, row: TaskRow, due_at: int) -> int:
     started_at = row.started_at or tx.now_us
     if row.attempts <= IDLE_RESTARTS_FREE or due_at >= started_at + THROTTLE_US_MAX:
         return due_at
-    sql = "SELECT COALESCE(MAX(attempt), 0) FROM orbit_step WHERE task_id = %s AND state IN ('DONE', 'SIGNAL')"
-    ((last_progress,),) = tx.rows(sql, [row.task_id])
-    idle_restarts = row.attempts - int(last_progress)
+    last_progress = tx.row(
+        f"SELECT attempt FROM orbit_step{tx.dialect.force_index('step_of_attempt')}"
+        " WHERE task_id = %s AND state IN ('DONE', 'SIGNAL') ORDER BY attempt DESC LIMIT 1",
+        [row.task_id],
+    )
+    idle_restarts = row.attempts - (0 if last_progress is None else int(last_progress[0]))
     return max(due_at, started_at + throttle_us(idle_restarts - IDLE_RESTARTS_FREE))
 
 

@@ -15,7 +15,8 @@ from types import SimpleNamespace
 from django.utils import timezone
 
 from orbit_sdk.contract.worker_frames import Answer, encode
-from orbit_sdk.encoding.jsoncodec import decode
+from orbit_sdk.encoding.jsoncodec import decode, encode_text
+from orbit_sdk.encoding.values import marked
 from orbit_sdk.worker.handling.context import Context, OfferedTask
 from orbit_sdk.worker.outcomes import Cancelled, Fail, Report, lost
 from orbit_sdk.worker.running.execution import execute
@@ -23,6 +24,7 @@ from orbit_sdk.worker.running.inquiries import find_answer, wait_in_lasting_loop
 from orbit_sdk.worker.session.inquiries import Inquiry
 from orbit_sdk.worker.session.messages import Profile
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
+from orbit_sdk.worker.workflows.records import Record
 from orbit_sdk.worker.workflows.steps import Steps
 from tasks_app import ids
 from tasks_app.domain.core.claims import claims
@@ -148,7 +150,7 @@ class Worker:
         )
         if self._handler_of(attempt.offer["task"]).steps:
             record = partial(self._record_step, attempt)
-            attempt.context._steps = Steps(task, started.get("steps", ()), record, in_coroutine=False, now=timezone.now)
+            attempt.context._steps = Steps(task, _records(started), record, in_coroutine=False, now=timezone.now)
         self._note_lease(attempt, started)
 
     def _handler_of(self, task):
@@ -255,3 +257,11 @@ def _result_of(coroutine):
     except StopIteration as stop:
         return stop.value
     raise AssertionError("the server's message handler has waited")
+
+
+def _records(started):
+    done = [step for step in started.get("steps", ()) if step["state"] == "DONE"]
+    return {
+        step["name"]: Record(number, encode_text(marked(step["result"])).encode(), step.get("wait"))
+        for number, step in enumerate(done)
+    }

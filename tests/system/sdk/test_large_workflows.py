@@ -97,13 +97,15 @@ def test_the_results_of_children_leave_room_for_steps(app, text):
 
 
 @pytest.mark.parametrize(
-    ("step_size", "last_size", "message"),
-    [(0, 2**18, r"children\[40\].payload: .* 262144 bytes"), (524_000, 1, "STEP_LIMIT: .*41 children.* 524288 bytes")],
+    ("steps_max", "last_size", "message"),
+    [(10, 2**18, r"children\[40\].payload: .* 262144 bytes"), (1, 1, "STEP_LIMIT: .*41 children.* 1 steps")],
 )
-def test_a_gather_that_exceeds_a_limit_submits_no_child(app, text, step_size, last_size, message):
+def test_a_gather_that_exceeds_a_limit_submits_no_child(app, text, monkeypatch, steps_max, last_size, message):
+    monkeypatch.setattr("orbit_sdk.worker.workflows.journal.STEPS_MAX", steps_max)
+
     @app.task(steps=True, retry=1)
     def report(ctx):
-        ctx.step("data", lambda: "x" * step_size)
+        ctx.step("data", str)
         ctx.gather([*[ctx.child(text, (1,))] * 40, ctx.child(text, (1, "x" * last_size))])
 
     handle = report.delay()

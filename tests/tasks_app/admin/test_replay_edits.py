@@ -9,8 +9,7 @@ from django.test import Client
 from tasks_app.admin.task_actions import bulk_selection
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.controls import replays
-from tasks_app.domain.workflows import steps
-from tasks_app.domain.workflows.inheritance import Edits, SignalCorrection
+from tasks_app.domain.workflows.inheritance import Edits
 from tasks_app.errors import FailedPrecondition, IdempotencyConflict
 from tasks_app.limits import PAYLOAD_BYTES_MAX, SIGNAL_PAYLOAD_BYTES_MAX
 from tasks_app.models import AuditEntry, Step, Task
@@ -131,13 +130,6 @@ class TestCorrectSignal:
 
         assert errors(response) == {field}
         assert task(order.pk).replayed_as is None
-
-    def test_a_signal_that_would_not_fit_into_a_message_changes_nothing(self, world: World, order: Task, monkeypatch):
-        monkeypatch.setattr(steps, "STEPS_BYTES_MAX", 2000)
-        edits = Edits(signal=SignalCorrection("approved", json.dumps("x" * 2000)))
-
-        with f.nothing_changes(), pytest.raises(FailedPrecondition, match="must not exceed"):
-            replays.replay(world.tenant.principal, order.pk, key="k", edits=edits)
 
     def test_it_is_not_offered_without_a_signal(self, world: World, operator: Client):
         source = world.misinformed()

@@ -57,7 +57,7 @@ def sdk_steps(offer: Any, *, woken_at: datetime | None = None) -> Steps:
         return recorded
 
     offered: Any = SimpleNamespace(task_id=offer.task.task_id, available_at=woken_at or to_datetime(0))
-    return Steps(offered, [], report, in_coroutine=False, now=lambda: to_datetime(now()))
+    return Steps(offered, {}, report, in_coroutine=False, now=lambda: to_datetime(now()))
 
 
 def run(work: Work) -> None:

@@ -22,7 +22,7 @@ class HistoryMethods(BlockingBase):
 
     def task_steps(self, task_id: str) -> list[Step]:
         """The recorded steps of a task, in the order in which they were first recorded."""
-        return self.call(get(task_path(task_id, "/steps"), one(list[Step], "items")))
+        return self._drive(answers.all_items(page(task_path(task_id, "/steps"), Step, None)))
 
     def task_attempts(
         self, task_id: str, *, page_size: int | None = None, cursor: str | None = None

@@ -24,6 +24,7 @@ from orbit_sdk.worker.running.execution import execute, execute_coroutine
 from orbit_sdk.worker.running.lasting_loop import lasting_loop
 from orbit_sdk.worker.running.system.forks import guarded_forks
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
+from orbit_sdk.worker.workflows.records import Record
 from orbit_sdk.worker.workflows.steps import Steps
 
 _OFFERED = {*OfferedTask.__annotations__, "available_at", "deadline_at"}
@@ -73,13 +74,12 @@ class LocalAttempt:
             publisher=publisher,
             on_progress=self.progress.append,
         )
-        # The store keeps numbers as text, so they are decoded as from a server.
-        done = [
-            {"name": name, "state": "DONE", "result": decode(encode(marked(result)), numbers=numbers)}
-            | ({"wait": result.wait} if isinstance(result, _Deadline) else {})
-            for name, result in steps.items()
-        ]
-        self.context._steps = Steps(task, done, self._record, in_coroutine=handler.run_in is RunIn.COROUTINE, now=now)
+        done = {
+            name: Record(number, encode(marked(result)), result.wait if isinstance(result, _Deadline) else None)
+            for number, (name, result) in enumerate(steps.items(), start=1)
+        }
+        in_coroutine = handler.run_in is RunIn.COROUTINE
+        self.context._steps = Steps(task, done, self._record, in_coroutine=in_coroutine, now=now, numbers=numbers)
 
     def run(self) -> Report:
         if self._handler.run_in is RunIn.COROUTINE and is_in_event_loop():

@@ -503,7 +503,7 @@ def _steps(task: TaskRow) -> Json:
     steps = [{"name": name, "state": "DONE", "result": result} for name, result in results.items()]
     if task.open_step is not None:
         steps.append({"name": task.open_step, "state": "OPEN"})
-    return {"items": [{**step, "attempt": task.attempts} for step in steps]}
+    return {"items": [{**step, "attempt": task.attempts} for step in steps], "next_cursor": None}
 
 
 def _page(items: list[Json], query: Mapping[str, str]) -> Json:

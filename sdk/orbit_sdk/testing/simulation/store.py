@@ -26,7 +26,7 @@ from orbit_sdk.encoding.wire import without_none
 from orbit_sdk.models.events import Event
 from orbit_sdk.models.tasks import Receipt
 from orbit_sdk.states import ENDS, PRIORITY_RANGES, EventType, Policy, TaskState
-from orbit_sdk.testing.simulation import ordering, replays
+from orbit_sdk.testing.simulation import ordering, replays, step_limits
 from orbit_sdk.testing.simulation.ordering import check_ancestors, halts, heads, waiting_for_ancestors, wake_heads
 from orbit_sdk.testing.simulation.rows import QueueRow, TaskRow, as_json, erase_unneeded
 from orbit_sdk.testing.simulation.submissions import (
@@ -437,6 +437,7 @@ class Store:
 
     def signal(self, key: str, task_id: str, name: str, payload: Any) -> TaskRow:
         # A signal is recorded as a step. A replay that starts over discards it, and its key may then send it again.
+        step_limits.check_signal(name, payload)
         task = self.with_replays(task_id)[-1]
         step = f"signal:{name}"
         digest = canonical([task_id, name, payload])
@@ -450,6 +451,7 @@ class Store:
             raise Refused("FAILED_PRECONDITION", f"the task is {task.state}")
         if step in task.steps:
             raise Refused("ALREADY_EXISTS", "the task has already received this signal", field="name")
+        step_limits.require_room_for_signal(task, name, payload)
         task.steps[step] = payload
         self.records["task.signal", key] = digest, {"task_id": task_id, "name": name}
         self.add_event(task, "SIGNALED")
@@ -518,6 +520,7 @@ class Store:
 
     def reconcile(self, task_id: str, document: dict[str, Any], *, is_automatic: bool = False) -> TaskRow:
         """Apply a decision about an UNKNOWN task. The decision is an operator's, or with `is_automatic` a worker's."""
+        step_limits.check_decision(document)
         task = self.task(task_id)
         if task.state is not TaskState.UNKNOWN:
             raise Refused("FAILED_PRECONDITION", f"the task is {task.state}")

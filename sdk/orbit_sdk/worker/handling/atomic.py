@@ -30,7 +30,6 @@ from orbit_sdk.worker.outcomes import Fail, Suspended, Unknown, report_of_result
 from orbit_sdk.worker.project_parts import project_part
 from orbit_sdk.worker.workflows.caller import Caller
 from orbit_sdk.worker.workflows.children import Parent
-from orbit_sdk.worker.workflows.journal import require_room
 from orbit_sdk.worker.workflows.reconciling import Done, NotDone
 from orbit_sdk.worker.workflows.step_options import StepFunction
 from orbit_sdk.worker.workflows.steps import Steps, Store
@@ -191,7 +190,7 @@ def _encoded(result: object) -> str:
 def _encoded_for_step(steps: Steps, name: str, result: object) -> str:
     # The limits on steps are checked here, because Orbit would check them only after the commit.
     text = _encoded(marked(result))
-    require_room(steps.done, f"step {name!r}", size=len(text.encode()))
+    steps.require_room(f"step {name!r}", size=len(text.encode()), steps=0)  # The running step has its place.
     return text
 
 

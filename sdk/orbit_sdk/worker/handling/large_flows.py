@@ -18,6 +18,7 @@ from orbit_sdk.errors import InvalidRequest, OrbitError, PayloadTooLarge
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
 lazy from orbit_sdk.client.blocking import OrbitClient
 
+CHAIN_PARTS_MAX: Final = 1_000
 GROUP_PARTS_MAX: Final = 10_000  # Their ids must fit into a short result.
 _RESULTS_OF: Final = "$orbit.results_of"
 

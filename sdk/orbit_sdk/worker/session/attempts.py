@@ -2,7 +2,7 @@
 
 import enum
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any
@@ -13,10 +13,16 @@ from orbit_sdk.contract import worker_frames as frames
 from orbit_sdk.encoding.names import result_id_field
 from orbit_sdk.worker.handling.logs import LogBuffer
 from orbit_sdk.worker.outcomes import Cancelled, Report
+from orbit_sdk.worker.session.step_pages import StepPages, StepsAtStart
+from orbit_sdk.worker.workflows.records import Record
+
+_NO_STEPS: Mapping[str, Record] = frozendict()
 
 
 class Phase(enum.Enum):
     """The phases of an attempt in its worker. A started offer is STARTED_AHEAD while it waits for a slot.
+
+    An attempt stays STARTING until the last page of its recorded steps has arrived.
 
     OFFERED ── start sent ► STARTING ── STARTED ► RUNNING ── handler ended ► REPORTING ── committed ► (removed)
                         STARTED_AHEAD ── slot free ► RUNNING
@@ -51,7 +57,9 @@ class Attempt:
     had_progress: bool = False  # An attempt's first progress is sent at once, and later progress periodically.
     # The `finish` waits until the last progress is acknowledged, because the server rejects later progress.
     finish_awaits_progress: bool = False
-    steps: Sequence[Mapping[str, Any]] = ()  # Of earlier attempts.
+    kept_steps: StepsAtStart | None = None  # What the cache had when the task was offered. Its `start` names them.
+    step_pages: StepPages | None = None  # Set while further pages are being fetched.
+    steps: Mapping[str, Record] = _NO_STEPS  # Of earlier attempts.
     step_reports: list[StepReport] = field(default_factory=list)  # Not acknowledged yet.
     log: LogBuffer | None = None  # Not sent yet.
     report: Report | None = None

@@ -7,15 +7,17 @@ from typing import Any
 from orbit_sdk.contract import server_frames as frames
 from orbit_sdk.contract.limits import ERROR_MESSAGE_LENGTH_MAX
 from orbit_sdk.contract.server_frames import HeldAttempt
-from orbit_sdk.encoding.jsoncodec import Numbers
 from orbit_sdk.worker.outcomes import Fail, Report
 from orbit_sdk.worker.session.attempts import Attempt, Phase, StepReport
 from orbit_sdk.worker.session.handler_control import HandlerControl, Host, result_event
 from orbit_sdk.worker.session.lease_clock import LeaseClock
-from orbit_sdk.worker.session.messages import ProtocolViolation, Request, members_of
+from orbit_sdk.worker.session.messages import ProtocolViolation, Request
 from orbit_sdk.worker.session.offers import Offers
 from orbit_sdk.worker.session.outgoing import LateWork, Outgoing, finish_after_progress
 from orbit_sdk.worker.session.slots import Slots
+from orbit_sdk.worker.session.step_pages import StepCache, StepPages
+
+_FINAL_STATES = ("SUCCEEDED", "FAILED", "CANCELED", "EXPIRED")
 
 
 @dataclass(eq=False)
@@ -27,7 +29,7 @@ class ItemReplies:
     _offers: Offers
     _outgoing: Outgoing
     _late: LateWork
-    _numbers: Numbers
+    _step_cache: StepCache
 
     def receive(self, request: Request, message: frames.ItemsReply, now: float) -> None:
         items = message.items
@@ -40,13 +42,42 @@ class ItemReplies:
             handle(self, subject, item, request.sent_at, now)
 
     def _on_started(self, attempt: Attempt, item: frames.StartResult, sent_at: float, now: float) -> None:
-        self._slots.start_acknowledged()
-        if isinstance(item, frames.StartedItem):
-            attempt.steps = [members_of(step, self._numbers) for step in item.steps] if item.steps else ()
-            self._control.run(attempt, now)
+        if not isinstance(item, frames.StartedItem):
+            self._on_not_started(attempt, item.code)
+        elif item.steps or item.steps_cursor or item.only_changes:
+            pages = attempt.step_pages = StepPages(attempt.kept_steps if item.only_changes else None)
+            pages.add(item.steps or (), item.steps_cursor)
+            self._after_page(attempt, pages, now)
         else:
-            self._slots.remove(attempt)
-            self._host.log_event("not_started", attempt_id=attempt.attempt_id, code=item.code)
+            self._run(attempt, now)
+
+    def _on_fetched(self, attempt: Attempt, item: frames.FetchResult, sent_at: float, now: float) -> None:
+        if isinstance(item, frames.PageItem) and attempt.step_pages is not None:
+            attempt.step_pages.add(item.steps, item.steps_cursor)
+            self._after_page(attempt, attempt.step_pages, now)
+        else:
+            self._on_not_started(attempt, "LEASE_LOST")
+
+    def _after_page(self, attempt: Attempt, pages: StepPages, now: float) -> None:
+        if pages.cursor is not None:
+            # It goes first, so that few attempts are half read at a time.
+            self._outgoing.fetches.appendleft(attempt)
+            return
+        steps = pages.result(attempt.attempt_id)
+        attempt.steps = steps.records
+        if "sensitive" not in attempt.task:  # Orbit erases such a task's results, so they must not stay here.
+            self._step_cache.put(attempt.task["task_id"], steps, now)
+        self._run(attempt, now)
+
+    def _run(self, attempt: Attempt, now: float) -> None:
+        self._slots.start_acknowledged()
+        attempt.kept_steps = attempt.step_pages = None
+        self._control.run(attempt, now)
+
+    def _on_not_started(self, attempt: Attempt, code: str) -> None:
+        self._slots.start_acknowledged()
+        self._slots.remove(attempt)
+        self._host.log_event("not_started", attempt_id=attempt.attempt_id, code=code)
 
     def _on_released(self, attempt: Attempt, item: frames.ReleaseResult, sent_at: float, now: float) -> None:
         """Forget a started offer. Any other was forgotten when its release was queued."""
@@ -99,6 +130,8 @@ class ItemReplies:
             self._on_started(successor, item.next, sent_at, now)
         if isinstance(item, frames.CommittedItem):
             self._slots.remove(attempt)
+            if attempt.steps and item.state in _FINAL_STATES:
+                self._step_cache.discard(attempt.task["task_id"])
             event, fields = result_event(attempt, item.state, now)
             self._host.log_event(event, **fields)
             if self._offers.reserve is not None:
@@ -144,6 +177,7 @@ _ITEM_HANDLERS: dict[type, Callable[[ItemReplies, Any, Any, float, float], None]
     frames.Started: ItemReplies._on_started,
     frames.Renewed: ItemReplies._on_renewed,
     frames.Stepped: ItemReplies._on_stepped,
+    frames.Fetched: ItemReplies._on_fetched,
     frames.Finished: ItemReplies._on_finished,
     frames.Released: ItemReplies._on_released,
 }
@@ -161,7 +195,7 @@ class Resumption:
 
     def resume(self, server_attempts: Mapping[str, HeldAttempt], greatest_offered_id: str, now: float) -> None:
         outgoing = self._outgoing
-        for queue in (outgoing.starts, outgoing.steps, outgoing.finishes, outgoing.releases):
+        for queue in (outgoing.starts, outgoing.fetches, outgoing.steps, outgoing.finishes, outgoing.releases):
             queue.clear()  # They are queued again below.
         self._resend_late_work(now)
         # A successor's start is resent within the `finish` of the attempt before it.
@@ -172,7 +206,7 @@ class Resumption:
                 if attempt.attempt_id not in server_attempts or self._is_draining:
                     self._slots.remove(attempt)
             elif attempt.phase is Phase.STARTING:
-                if attempt not in successors:
+                if attempt not in successors:  # If its steps were being fetched, that begins again.
                     outgoing.starts.append(attempt)
             elif attempt.phase is Phase.RELEASING:
                 outgoing.releases.append(attempt)

@@ -28,6 +28,7 @@ _IN_FLIGHT_MAX = INBOUND_FRAMES_IN_FLIGHT_MAX - 16
 # The limit on unanswered bytes, which would delay renewals. It applies to each kind of request separately, so that logs
 # cannot make results wait.
 WINDOW_BYTES = 256 * 1024
+_FETCHES_MAX = 2  # that are unanswered. Their replies are large, and would delay those of renewals.
 _ENVELOPE_BYTES = 64  # {"type":"finish","seq":…,"items":[…]} around the items
 _SERVER_TYPES = {frame.__struct_config__.tag for frame in get_args(server_frames.ServerMessage)}
 _decode_frame: Callable[[str], server_frames.ServerMessage] = msgspec.json.Decoder(server_frames.ServerMessage).decode
@@ -77,6 +78,7 @@ class Profile:
             start_unsafe=True,
             logs=True,
             steps=True,
+            step_pages=True,
             inquiries=True,
             late_results=self.late_results,
             session_id=session_id,
@@ -127,6 +129,11 @@ class Requests:
         """
         renewals = sum(request.kind == "renew" for request in self._in_flight.values())
         return self.has_room_for("renew") and renewals < _IN_FLIGHT_MAX // 3
+
+    @property
+    def has_room_for_fetch(self) -> bool:
+        fetches = sum(request.kind == "fetch" for request in self._in_flight.values())
+        return self.has_room and fetches < _FETCHES_MAX
 
     def acknowledge(self, reply: server_frames.Reply | server_frames.NodeError, seq: int) -> Request:
         request = self._in_flight.pop(seq, None)
@@ -199,14 +206,20 @@ class _Head(msgspec.Struct):
 def members_of(part: msgspec.Struct, numbers: Numbers) -> dict[str, Any]:
     """Return a struct's members, with the users' JSON decoded without changing a number."""
     members: dict[str, Any] = msgspec.to_builtins(part, enc_hook=text_of)  # The hook gets each `Raw`.
-    for name in ("payload", "result", "call"):
+    for name in ("payload", "call"):
         if name in members:
             members[name] = decode(members[name], numbers=numbers)
     return members
 
 
-def start_item(attempt: Attempt) -> worker_frames.HeldItem:
-    return worker_frames.HeldItem(attempt.attempt_id, attempt.fencing_token)
+def start_item(attempt: Attempt) -> worker_frames.StartItem:
+    steps_since = None if attempt.kept_steps is None else attempt.kept_steps.attempt_id
+    return worker_frames.StartItem(attempt.attempt_id, attempt.fencing_token, steps_since)
+
+
+def fetch_item(attempt: Attempt) -> worker_frames.FetchItem:
+    assert attempt.step_pages is not None and attempt.step_pages.cursor is not None  # noqa: S101 (why it was queued)
+    return worker_frames.FetchItem(attempt.attempt_id, attempt.fencing_token, attempt.step_pages.cursor)
 
 
 def finish_item(attempt: Attempt) -> worker_frames.FinishItem:

@@ -10,12 +10,13 @@ from dataclasses import dataclass, field
 from itertools import islice, takewhile
 
 from orbit_sdk.contract.limits import MESSAGE_ITEMS_MAX
-from orbit_sdk.contract.worker_frames import Drain, Finish, Log, Release, Renew, Start, Step
+from orbit_sdk.contract.worker_frames import Drain, Fetch, Finish, Log, Release, Renew, Start, Step
 from orbit_sdk.worker.session.attempts import Attempt, StepReport
 from orbit_sdk.worker.session.lease_clock import LeaseClock
 from orbit_sdk.worker.session.messages import (
     WINDOW_BYTES,
     Requests,
+    fetch_item,
     finish_item,
     log_item,
     release_item,
@@ -34,6 +35,7 @@ class Outgoing:
     def __init__(self, requests: Requests) -> None:
         self._requests = requests
         self.starts: deque[Attempt] = deque()
+        self.fetches: deque[Attempt] = deque()  # the attempts that need another page of their recorded steps
         self.steps: deque[StepReport] = deque()
         self.finishes: deque[Attempt] = deque()
         self.releases: deque[Attempt] = deque()
@@ -47,6 +49,13 @@ class Outgoing:
         frames = []
         while self.starts and self._requests.has_room:
             frames.append(self._requests.batch(Start, self.starts, start_item))
+        return frames
+
+    def fetch_frames(self) -> list[str]:
+        frames = []
+        while self.fetches and self._requests.has_room_for_fetch:
+            attempt = self.fetches.popleft()
+            frames.append(self._requests.frame(Fetch, [fetch_item(attempt)], subjects=[attempt]))
         return frames
 
     def step_frames(self) -> list[str]:

@@ -29,6 +29,7 @@ from orbit_sdk.worker.session.messages import Profile, ProtocolViolation, Reques
 from orbit_sdk.worker.session.offers import Offers, Reserve
 from orbit_sdk.worker.session.outgoing import LateWork, Outgoing, Renewals, finish_after_progress
 from orbit_sdk.worker.session.slots import Slots
+from orbit_sdk.worker.session.step_pages import StepCache
 
 
 class State(enum.Enum):
@@ -56,6 +57,7 @@ class WorkerProtocol:
         self.connection = Connection()
         self.slots = Slots(profile.concurrency, profile.max_starts)
         self.leases = LeaseClock()
+        self.step_cache = StepCache()
         self._requests = Requests()
         self._outgoing = Outgoing(self._requests)
         self._late = LateWork(are_results_accepted=profile.late_results)
@@ -65,7 +67,7 @@ class WorkerProtocol:
         self.offers = Offers(self.slots, self._outgoing, self.leases, self._control.run)
         self._renewals = Renewals(self.slots, self.leases, self._late, self._outgoing, self._requests)
         self._item_replies = ItemReplies(
-            host, self._control, self.slots, self.leases, self.offers, self._outgoing, self._late, numbers
+            host, self._control, self.slots, self.leases, self.offers, self._outgoing, self._late, self.step_cache
         )
 
     @property
@@ -125,6 +127,7 @@ class WorkerProtocol:
         frames += outgoing.finish_frames(now)
         frames += outgoing.release_frames()
         frames += outgoing.start_frames()
+        frames += outgoing.fetch_frames()
         takes_work = connection.state is ConnectionState.OPEN and not self.draining and not self.paused
         frames += self.inquiries.frames(may_take=takes_work)
         frames += outgoing.drain_frames()
@@ -172,7 +175,7 @@ class WorkerProtocol:
                 self._on_reply(message, now)
             else:
                 self._on_notification(message, now)
-        except InvalidJson as error:  # in a payload or a step's result
+        except InvalidJson as error:  # in a payload
             raise ProtocolViolation(f"invalid orbit.worker.v1 message: {error!r}") from error
 
     def _on_offer(self, message: server_frames.Offer, now: float) -> None:
@@ -192,6 +195,7 @@ class WorkerProtocol:
             # No `drain` is sent on this connection, so the server would not take the offer back by itself.
             self._outgoing.releases.append(attempt)
         elif not is_draining:  # During a drain, the server releases it.
+            attempt.kept_steps = self.step_cache.get(message.task.task_id)
             self.slots.queue_offer(attempt)
 
     def _on_started_offer(self, attempt: Attempt, now: float, *, may_wait: bool) -> None:
@@ -312,6 +316,8 @@ class WorkerProtocol:
         self.connection.back_off(now)
         if request.kind == "start":
             self._outgoing.starts.extend(request.subjects)
+        elif request.kind == "fetch":
+            self._outgoing.fetches.extend(request.subjects)
         elif request.kind == "release":
             self._outgoing.releases.extend(request.subjects)
         elif request.kind == "step":
@@ -337,6 +343,7 @@ class WorkerProtocol:
         Their renewals continue: if the server accepts one, no other worker gets the task.
         """
         self.inquiries.expire(now)
+        self.step_cache.expire(now)
         self._control.cancel_expired(now)
 
     # -- Handler events

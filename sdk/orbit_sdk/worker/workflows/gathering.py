@@ -25,8 +25,9 @@ from orbit_sdk.models.tasks import SubmitTask, Task
 from orbit_sdk.worker.outcomes import Fail
 from orbit_sdk.worker.workflows import step_codec
 from orbit_sdk.worker.workflows.caller import OfferedTask
-from orbit_sdk.worker.workflows.journal import STEP_CHANGED, Journal, has_room, require_room
+from orbit_sdk.worker.workflows.journal import STEP_CHANGED, Journal
 from orbit_sdk.worker.workflows.publishing import BacklogFull, ChildOutcome
+from orbit_sdk.worker.workflows.records import RecordValues
 from orbit_sdk.worker.workflows.step_codec import Fingerprint, GatherRecord, content_of, positions
 from orbit_sdk.worker.workflows.waits import Waits
 from orbit_sdk.worker.workflows.work import Admit, Call, Work
@@ -110,7 +111,7 @@ class Gathers:
         placeholder_ids = ["0" * 32] * count
         record = GatherRecord(self._task_id, str(fingerprint), placeholder_ids).encode()
         what = f"the IDs of the {count} children of {gather.name!r}"
-        require_room(self._journal.done, what, size=len(encode(record)))
+        self._journal.require_room(what, size=len(encode(record)))
 
     def _wait_for_capacity(self, gather: Gather, parts: GatherParts, order: str, accepted: Mapping[int, str]) -> Work:
         """Record the `accepted` children as a part, and suspend the task until the full queue may have room.
@@ -121,7 +122,7 @@ class Gathers:
         if accepted:
             # The end of its children makes room in the queue, so the task is woken then, or else after a while.
             part = new_part(self._task_id, order, accepted)
-            if fits_step_limits(part, self._journal.done, len(gather.children)):
+            if fits_step_limits(part, self._journal, len(gather.children)):
                 yield from self._journal.record(parts.next_step_name, part)
                 raise self._waits.suspended(until=self._now() + CAPACITY_POLL_MAX, children=True) from None
         elif parts.has_part_of(self._task_id):
@@ -201,10 +202,10 @@ class GatherNames:
     find their records, in which a gather's number is its own number plus the count of earlier calls in branches.
     """
 
-    def __init__(self, done: Mapping[str, Any]) -> None:
+    def __init__(self, done: RecordValues) -> None:
         self._done = done
         self._taken: set[str] = set()
-        self._recorded = [name for name, value in done.items() if step_codec.is_gather(value)]
+        self._recorded = [name for name in done if done.is_gather(name)]
         self._numbers: Counter[str | None] = Counter()  # the handler's own calls, by scope
         self._branch_calls: Counter[str | None] = Counter()  # by scope
         self._lock = threading.Lock()
@@ -320,7 +321,8 @@ def new_part(parent_id: str, order: str, task_ids: Mapping[int, str]) -> dict[st
     return GatherPart(parent_id, order, task_ids).encode()
 
 
-def fits_step_limits(part: Mapping[str, Any], done: Mapping[str, Any], children: int) -> bool:
+def fits_step_limits(part: Mapping[str, Any], journal: Journal, children: int) -> bool:
     placeholder_ids = ["0" * 32] * children
     gather_bytes = len(packed(placeholder_ids)) + _RECORD_BYTES
-    return has_room(done, size=len(encode_text(part)) + gather_bytes, steps=3)  # the part, the gather and its outcomes
+    # The three records are the part, the gather and its outcomes.
+    return journal.has_room(size=max(len(encode_text(part)), gather_bytes), steps=3)

@@ -170,6 +170,11 @@ def outcomes_name(gather: str) -> str:
     return f"{gather}:ended"
 
 
+def gather_of_outcomes(name: str) -> str | None:
+    """Undo `outcomes_name`, or return None if the name has another form."""
+    return name.removesuffix(":ended") if name.endswith(":ended") else None
+
+
 def branch_child_name(key: str) -> str:
     # In a replay, the key differs before its last colon, so only the rest identifies the child.
     return f"child {digest([key.rpartition(':')[2]])} of a branch"

@@ -49,6 +49,7 @@ from orbit_sdk.worker.workflows.cancellation import NO_CANCEL, CancelCheck
 from orbit_sdk.worker.workflows.caught_exceptions import CaughtExceptions
 from orbit_sdk.worker.workflows.gathering import Gather, GatherNames, Gathers, children_changed
 from orbit_sdk.worker.workflows.journal import STEP_CHANGED, Journal, ReportStep
+from orbit_sdk.worker.workflows.records import Record
 from orbit_sdk.worker.workflows.step_retries import StepRetry, Tries
 from orbit_sdk.worker.workflows.step_values import invalid_result
 from orbit_sdk.worker.workflows.waits import SignalWaits, Waits
@@ -78,7 +79,7 @@ class Steps:
     def __init__(
         self,
         task: OfferedTask,
-        recorded: Sequence[Mapping[str, Any]],
+        recorded: Mapping[str, Record],
         report: ReportStep,
         *,
         in_coroutine: bool,
@@ -94,6 +95,7 @@ class Steps:
         self._signals = SignalWaits(self._journal, self._waits, now)
         self.tries = Tries(self._journal, now)
         self.done = self._journal.done
+        self.require_room = self._journal.require_room
         self._report = report
         self.in_coroutine = in_coroutine
         # Whether middleware has opened a transaction around an async task, in a thread that the task cannot see.
@@ -337,7 +339,8 @@ class Steps:
             self.raise_if_handed_back()
             self._running[name] = self.current
         try:
-            yield
+            with self._journal.room_for_step(name):
+                yield
         except Snooze as snooze:
             self._snoozes.append(snooze)
             raise

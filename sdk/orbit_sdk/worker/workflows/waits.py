@@ -78,7 +78,7 @@ class Waits:
         if name not in self._journal.done:
             until = self._now() + timedelta(seconds=seconds)
             yield from self._journal.record(name, encode_deadline(until), kind)
-        if self._journal.wait_kinds.get(name, kind) != kind:  # The records of release 1.0.0 have no kind.
+        if self._journal.wait_kind(name) not in (None, kind):  # The records of release 1.0.0 have no kind.
             raise kind_changed(name)
         return self._journal.read(name, decode_deadline)
 
@@ -141,13 +141,9 @@ class SignalWaits:
         return None
 
     def _first_received(self, signals: Sequence[str]) -> tuple[str, object] | None:
-        # Orbit lists records in the order of their arrival.
         by_record = {step_codec.signal_name(signal): signal for signal in signals}
-        records = self._journal.done.copy()  # Another thread may add one.
-        for name, payload in records.items():
-            if name in by_record:
-                return by_record[name], payload
-        return None
+        first = self._journal.first_of(by_record)
+        return None if first is None else (by_record[first], self._journal.done[first])
 
     def _deadline(self, name: str, signals: Sequence[str], seconds: float | None) -> Work:
         is_named_after_signal = name in signals

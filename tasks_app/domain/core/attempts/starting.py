@@ -24,7 +24,7 @@ from tasks_app.domain.limits.queue_limits import QueueLimits
 from tasks_app.domain.limits.quotas import lock_queue_rows
 from tasks_app.domain.limits.start_limits import StartLimits
 from tasks_app.domain.tenants.credentials import Principal, principal_of, principal_query
-from tasks_app.domain.workflows.steps import StartingSteps
+from tasks_app.domain.workflows.step_reads import StartingSteps
 from tasks_app.errors import Unauthenticated
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.observability import tallies, telemetry
@@ -100,8 +100,7 @@ def authorized_consumer(tx: Tx, rows: Sequence[tuple[Any, ...]]) -> Principal | 
 def start_all(ledger: Ledger, batch: StartBatch, items: Sequence[StartItem]) -> list[Result]:
     """A session's results travel in one frame, so a task whose recorded steps do not fit is answered LIMITED."""
     steps = StartingSteps(ledger.tx, batch.tasks, items)
-    results = [_start_one(ledger, batch, item, steps_fit=item.ref.task_id not in steps.too_large) for item in items]
-    return steps.add_to(results)
+    return steps.add_to([_start_one(ledger, batch, item, steps) for item in items])
 
 
 def start_successor(ledger: Ledger, batch: StartBatch, item: StartItem) -> Result | None:
@@ -111,7 +110,7 @@ def start_successor(ledger: Ledger, batch: StartBatch, item: StartItem) -> Resul
     """
     if _needs_separate_start(batch, item):
         return None
-    return _start_one(ledger, batch, item, steps_fit=True)
+    return _start_one(ledger, batch, item, steps=None)
 
 
 def _needs_separate_start(batch: StartBatch, item: StartItem) -> bool:
@@ -121,8 +120,9 @@ def _needs_separate_start(batch: StartBatch, item: StartItem) -> bool:
     return bool(row.steps) or batch.limits.has_rate(row)
 
 
-def _start_one(ledger: Ledger, batch: StartBatch, item: StartItem, *, steps_fit: bool) -> Result:
+def _start_one(ledger: Ledger, batch: StartBatch, item: StartItem, steps: StartingSteps | None) -> Result:
     ref = item.ref
+    steps_fit = steps is None or ref.task_id not in steps.too_large
     row = batch.tasks.rows.get(ref.task_id)
     if row is None or row.namespace_id != ref.namespace_id or row.fencing_token != ref.fencing_token:
         is_locked = ref.task_id in batch.tasks.busy
@@ -150,7 +150,7 @@ def _start_one(ledger: Ledger, batch: StartBatch, item: StartItem, *, steps_fit:
     if answer is Answer.EXPIRED:
         ledger.move(row, TaskState.EXPIRED, event=EventType.EXPIRED)
     else:
-        ledger.move(row, TaskState.READY)
+        ledger.move(row, TaskState.READY, changes=None if steps is None else steps.changes_on_refusal(row.task_id))
     return Result(ref.attempt_id, answer)
 
 

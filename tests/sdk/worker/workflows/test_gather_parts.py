@@ -1,7 +1,15 @@
 """The limits of a gather that waits for room in a queue. `sdk/test_steps.py` tests the wait itself."""
 
 from orbit_sdk import App, BatchItemError, Config, QueueFull
+from orbit_sdk.contract.limits import STEPS_MAX
+from orbit_sdk.encoding.jsoncodec import Numbers
 from orbit_sdk.worker.workflows.gathering import GatherParts, fits_step_limits, new_part
+from orbit_sdk.worker.workflows.journal import Journal
+from orbit_sdk.worker.workflows.records import Record
+
+
+def journal(steps):
+    return Journal({str(number): Record(number, b"null") for number in range(steps)}, None, Numbers.EXACT)
 
 
 def children(positions):
@@ -20,8 +28,8 @@ def test_parts_keep_the_position_of_each_child():
 def test_a_part_never_takes_the_space_that_the_gather_needs():
     part = new_part("parent", "order", children(range(10_000)))
 
-    assert [fits_step_limits(part, {}, count) for count in (13_000, 20_000)] == [True, False]
-    assert not fits_step_limits(new_part("parent", "order", children([0])), dict.fromkeys(map(str, range(998))), 2)
+    assert [fits_step_limits(part, journal(0), count) for count in (24_000, 25_000)] == [True, False]
+    assert not fits_step_limits(new_part("parent", "order", children([0])), journal(STEPS_MAX - 2), 2)
 
 
 def test_a_replay_that_fills_the_queue_itself_does_not_wait(orbit):

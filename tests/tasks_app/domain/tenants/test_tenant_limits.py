@@ -16,7 +16,7 @@ from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.applications import set_namespace_limits
 from tasks_app.domain.upkeep import observation
 from tasks_app.domain.webhooks import webhooks
-from tasks_app.domain.workflows import signals, steps
+from tasks_app.domain.workflows import step_totals, steps
 from tasks_app.errors import AlreadyExists, FailedPrecondition
 from tasks_app.ids import new_id
 from tasks_app.limits import KIB
@@ -114,8 +114,8 @@ def test_concurrent_creates_of_the_last_plan_all_learn_its_id(tenant: Tenant):
 def test_signals_at_their_limit_block_neither_steps_nor_the_awaited_signal(
     tenant: Tenant, running: Offer, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(signals, "SIGNALS_MAX", 3)
-    monkeypatch.setattr(steps, "STEPS_MAX", 3)
+    monkeypatch.setattr("tasks_app.contract.limits.SIGNALS_MAX", 3)
+    monkeypatch.setattr(steps, "UNPAGED_STEPS_MAX", 3)
     answers = together([partial(f.signal, tenant, running, name) for name in "abcde"])
     assert limits_named(answers) == [("signals", 3)] * 2
     assert [f.step(running, name).answer for name in "wxyz"] == [Answer.RECORDED] * 3 + [Answer.INVALID]
@@ -129,8 +129,10 @@ def test_large_signals_leave_the_whole_step_budget_and_room_for_the_awaited_sign
         f.signal(tenant, running, name, text_of(64 * KIB - 100))
     with f.refused(FailedPrecondition, match=f"limit of {limits.SIGNALS_BYTES_MAX} bytes"):
         f.signal(tenant, running, "f", text_of(KIB))
-    result = text_of(limits.STEP_RESULTS_BYTES_MAX // limits.STEPS_MAX)
-    items = [StepItem(f.held(running), f"{number}", StepEvent.DONE, result) for number in range(limits.STEPS_MAX)]
+    result = text_of(limits.UNPAGED_STEP_RESULTS_BYTES_MAX // limits.UNPAGED_STEPS_MAX)
+    items = [
+        StepItem(f.held(running), f"{number}", StepEvent.DONE, result) for number in range(limits.UNPAGED_STEPS_MAX)
+    ]
     assert {one.answer for one in steps.record(items)} == {Answer.RECORDED}
     f.wait(running, "approved")
     f.signal(tenant, running, "approved", text_of(60 * KIB))
@@ -140,7 +142,7 @@ def test_large_signals_leave_the_whole_step_budget_and_room_for_the_awaited_sign
 def test_the_result_of_an_open_step_must_fit_into_a_frame_with_the_signals(
     tenant: Tenant, running: Offer, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(steps, "STEPS_BYTES_MAX", 2000)
+    monkeypatch.setattr("tasks_app.domain.workflows.step_totals.UNPAGED_BYTES_MAX", 2000)
     f.signal(tenant, running, "a", text_of(1000))
     f.step(running, "charge", StepEvent.BEGUN)
     assert f.step(running, "charge", StepEvent.DONE, text_of(1000)).code == "STEP_LIMIT"
@@ -152,8 +154,8 @@ def test_the_size_of_a_signal_includes_the_escapes_in_its_name(tenant: Tenant, r
     f.signal(tenant, running, name, "12")
     name_bytes = len(json.dumps(f"signal:{name}", ensure_ascii=False).encode()) - len('""')
     with reading() as tx:
-        stored = steps.bytes_of_signals(tx, f.id_of(running))
-    assert stored == steps.entry_bytes(f"signal:{name}", 2) == name_bytes + 2 + 64
+        ((stored,),) = tx.rows(f"SELECT {step_totals.entry_bytes_sql(tx)} FROM orbit_step")
+    assert stored == limits.step_entry_bytes(f"signal:{name}", 2) == name_bytes + 2 + 64
 
 
 def test_an_application_with_many_queues_does_not_displace_others_from_the_metrics(

@@ -24,7 +24,7 @@ from tests.tasks_app.factories import Tenant
     ],
 )
 def test_only_the_copies_that_make_room_are_dropped(tenant: Tenant, monkeypatch, name, kib, steps_max, answer, dropped):
-    monkeypatch.setattr(steps, "STEPS_MAX", steps_max)
+    monkeypatch.setattr(steps, "UNPAGED_STEPS_MAX", steps_max)
     offer = f.running(tenant)
     gather = {"parent": "0" * 32, "children": ""}
     records = {

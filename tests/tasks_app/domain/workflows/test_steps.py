@@ -12,7 +12,7 @@ from django.db import connection
 from tasks_app.domain.controls import replays
 from tasks_app.domain.core.claims.claims import Offer
 from tasks_app.domain.core.reconciliation import Decision
-from tasks_app.domain.workflows import steps
+from tasks_app.domain.workflows import step_totals, steps
 from tasks_app.domain.workflows.inheritance import Edits, Records
 from tasks_app.errors import FailedPrecondition
 from tasks_app.limits import KIB
@@ -113,7 +113,7 @@ def test_the_next_attempt_cannot_repeat_what_an_earlier_one_did(tenant: Tenant):
     assert f.step(first, "charge", DONE, "1").answer is LOST
 
 
-def test_a_task_has_at_most_a_thousand_steps_and_half_a_mebibyte_of_results(tenant: Tenant):
+def test_a_worker_without_pages_records_at_most_a_thousand_steps_and_half_a_mebibyte(tenant: Tenant):
     offer = f.running(tenant, retry=SAFE_AT_ONCE)
     held = f.held(offer)
     many = steps.record([StepItem(held, f"step {number}", DONE) for number in range(1001)])
@@ -126,7 +126,7 @@ def test_a_task_has_at_most_a_thousand_steps_and_half_a_mebibyte_of_results(tena
 
 
 def test_a_step_is_refused_if_the_names_would_not_fit_into_one_answer(running: Offer, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(steps, "STEPS_BYTES_MAX", 1200)
+    monkeypatch.setattr(step_totals, "UNPAGED_BYTES_MAX", 1200)
     first, second, third = (f.step(running, letter * 128) for letter in "😀😁😂")  # 512 bytes each
     assert (first.answer, second.answer, code(third)) == (RECORDED, RECORDED, "STEP_LIMIT")
 

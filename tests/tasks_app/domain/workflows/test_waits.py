@@ -9,7 +9,7 @@ from tasks_app.domain.core.claims.claims import Offer
 from tasks_app.domain.queries import wait_reasons
 from tasks_app.domain.workflows import steps
 from tasks_app.errors import AlreadyExists, FailedPrecondition, IdempotencyConflict
-from tasks_app.limits import HORIZON_MS_MAX, STEPS_MAX
+from tasks_app.limits import HORIZON_MS_MAX, UNPAGED_STEPS_MAX
 from tasks_app.observability.telemetry import SIGNALS
 from tasks_app.rules.attempt_items import Answer, RecordedStep, StepEvent, StepItem
 from tasks_app.rules.retries import RetryPolicy
@@ -141,7 +141,7 @@ def test_a_signal_is_taken_in_every_unfinished_state(tenant: Tenant, state: Task
 
 
 def test_a_task_whose_steps_are_at_their_limit_still_takes_a_signal(tenant: Tenant, running: Offer):
-    steps.record([StepItem(f.held(running), f"step {number}", StepEvent.DONE) for number in range(STEPS_MAX)])
+    steps.record([StepItem(f.held(running), f"step {number}", StepEvent.DONE) for number in range(UNPAGED_STEPS_MAX)])
     f.signal(tenant, running, "approved")
     assert f.wait(running, "approved").state is TaskState.READY
 

@@ -42,7 +42,7 @@ from orbit_sdk.worker.internals.django import run_immediately
 from orbit_sdk.worker.outcomes import Fail, Report, failure
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
 
-STEPS_MAX = 1000  # as on a server
+RESUMES_MAX = 1000  # Sleeps end at once here, so a loop that polls and sleeps would never end.
 # A workflow's code runs from its start after each wait, and so repeats its `enqueue()` calls. This has the results of
 # those calls, and of its descendants' calls, by idempotency key.
 _workflow_results: ContextVar[dict[str, ImmediateResult] | None] = ContextVar("orbit_immediate_calls", default=None)
@@ -229,8 +229,8 @@ class _ImmediateOrbit(SimulatedOrbit):
     def _run(self, task: TaskRow, handler: Handler) -> None:
         task.retry = {"mode": "NEVER", "max_attempts": 1}
         task.deadline_at = None  # Skipped sleeps must not expire it.
-        if len(task.steps) > STEPS_MAX:  # A loop that polls and sleeps would never end.
-            self.store.finish(task, _too_many_steps())
+        if task.waits > RESUMES_MAX:
+            self.store.finish(task, _too_many_resumes())
             return
         with _workflow_results.set(self._workflow_results):
             super()._run(task, handler)
@@ -284,5 +284,5 @@ def _waits_only_for_time(row: TaskRow) -> bool:
     return not waits_for_children_without_timeout
 
 
-def _too_many_steps() -> Report:
-    return failure("STEP_LIMIT", f"the task has more than {STEPS_MAX} steps", retryable=False)
+def _too_many_resumes() -> Report:
+    return failure("STEP_LIMIT", f"ImmediateBackend resumes a task at most {RESUMES_MAX} times", retryable=False)

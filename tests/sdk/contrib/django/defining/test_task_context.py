@@ -291,7 +291,7 @@ def poll_forever(context):
 
 
 def test_the_immediate_backend_ends_a_loop_of_sleeps(monkeypatch):
-    monkeypatch.setattr("orbit_sdk.contrib.django.worker.immediate.STEPS_MAX", 5)
+    monkeypatch.setattr("orbit_sdk.contrib.django.worker.immediate.RESUMES_MAX", 5)
     with project(IMMEDIATE):
         result = task(poll_forever, takes_context=True, steps=True).enqueue()
 

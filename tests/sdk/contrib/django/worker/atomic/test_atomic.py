@@ -13,7 +13,7 @@ from django.db import IntegrityError, connection, transaction
 from django.utils import timezone
 
 from orbit_sdk import App, Config, ConfigError, Done, Fail, OrbitClient, RetryPolicy, Unknown
-from orbit_sdk.contract.limits import STEP_RESULTS_BYTES_MAX
+from orbit_sdk.contract.limits import STEP_RESULTS_BYTES_MAX, STEP_VALUE_BYTES_MAX
 from orbit_sdk.contrib.django import compat, task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.defining.options import options_of
@@ -250,10 +250,13 @@ def test_an_earlier_attempt_cannot_commit_a_step_that_has_failed_since():
         (lambda ctx: ctx.using(atomic=True).step("a", write, "returns a model"), "the model Group cannot be sent"),
         (
             lambda ctx: [
-                ctx.step("a", lambda: "x" * (STEP_RESULTS_BYTES_MAX - 2)),
+                *(
+                    ctx.step(str(number), lambda: "x" * (STEP_VALUE_BYTES_MAX - 2))
+                    for number in range(STEP_RESULTS_BYTES_MAX // STEP_VALUE_BYTES_MAX)
+                ),
                 ctx.using(atomic=True).step("b", write),
             ],
-            "bytes of results",
+            "bytes in total",
         ),
     ],
 )

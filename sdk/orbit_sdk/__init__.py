@@ -87,6 +87,7 @@ lazy from orbit_sdk.models.tasks import (
     Waiting,
 )
 lazy from orbit_sdk.models.unknown import ReconcileResult, SkippedTask, UnknownTask
+lazy from orbit_sdk.models.waits import WaitingFor
 lazy from orbit_sdk.states import (
     BatchStatus,
     Decision,
@@ -130,7 +131,7 @@ __all__ += ["Schedule", "SubmitTask"]
 # Responses
 __all__ += ["CancelResult", "ReconcileResult", "RunNowResult", "SkippedTask", "UnknownTask"]
 __all__ += ["Accepted", "AttemptLog", "BatchItemError", "BatchItemResult", "BatchResult", "Event", "EventPage"]
-__all__ += ["Attempt", "ChildCounts", "HaltedSequence", "LateReport", "OperationEvent", "QueueDepth"]
+__all__ += ["Attempt", "ChildCounts", "HaltedSequence", "LateReport", "OperationEvent", "QueueDepth", "WaitingFor"]
 __all__ += ["ConnectedWorker", "Firing", "Operation", "Plan", "PlanSync", "PlanVersion"]
 __all__ += ["Queue", "QueueKey", "QueueStats", "Receipt", "Reconciliation", "Step"]
 __all__ += ["Task", "TaskError", "TaskSummary", "Waiting"]

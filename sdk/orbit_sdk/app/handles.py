@@ -1,7 +1,7 @@
 """The handle of a submitted task, and the errors that `get` raises."""
 
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, Self, cast
 
 from orbit_sdk.app.app_client import AppClient
 from orbit_sdk.client.async_polling import poll_task
@@ -149,6 +149,11 @@ class TaskHandle[R](Controls):
 
     def _reader(self) -> TaskReader:
         return TaskReader(self._client)
+
+    def _for_task(self, task_id: str) -> Self:
+        handle = FoundHandle(self._app, task_id)
+        handle._restore = self._restore
+        return cast(Self, handle)
 
     def _control(self) -> Control:
         return DirectControl(self._client, self.task_id, None if self._key is None else reference_of(self._key))

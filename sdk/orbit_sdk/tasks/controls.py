@@ -1,28 +1,30 @@
-"""Cancels a task, signals it and reads its progress, for Django results and App handles alike."""
+"""Cancels, signals and replays a task, and reads its progress, for Django results and App handles alike."""
 
 import asyncio
 import hashlib
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, Self, TypeVar
 
-from orbit_sdk.contract.limits import KIB, SIGNAL_NAME_LENGTH_MAX
+from orbit_sdk.contract.limits import SIGNAL_NAME_LENGTH_MAX, SIGNAL_PAYLOAD_BYTES_MAX
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode_text
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.errors import (
     AlreadyExists,
     ConfigError,
+    FailedPrecondition,
     IdempotencyConflict,
     InvalidRequest,
     RevisionConflict,
 )
 from orbit_sdk.models.tasks import Task
+from orbit_sdk.models.waits import WaitingFor
+from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.reading import TaskReader
 lazy from orbit_sdk.client.blocking import OrbitClient
 
 T = TypeVar("T")
-SIGNAL_PAYLOAD_BYTES_MAX = 64 * KIB
 REASON_LENGTH_MAX = 1000
 _log = logging.getLogger("orbit_sdk.tasks")
 
@@ -66,6 +68,10 @@ class Controls:
     def _reader(self) -> TaskReader:
         raise NotImplementedError
 
+    def _for_task(self, task_id: str) -> Self:
+        """Return the result or handle of another task of the same function."""
+        raise NotImplementedError
+
     async def _in_thread(self, function: Callable[[], T]) -> T:
         return await asyncio.to_thread(function)
 
@@ -93,6 +99,29 @@ class Controls:
         _check_signal(name, payload)
         self._control().signal(name, payload)
 
+    def replay(self, *, steps: bool = True) -> Self:
+        """Run a failed, expired or canceled task again, and return the new task's result or handle.
+
+        A workflow skips its recorded steps, unless `steps` is False. If the task was replayed before, this acts on its
+        latest replay, and only returns that one if it is unfinished or has succeeded. A double click starts one task.
+
+        The request goes to Orbit at once, even inside a transaction. Raises FailedPrecondition if the task is
+        unfinished or has succeeded.
+        """
+        if not isinstance(steps, bool):
+            raise InvalidRequest("steps", "must be True or False")
+        task_id = self._control().id_in_orbit()
+        if task_id is None:
+            raise cannot_replay("it has not reached Orbit")
+        return self._for_task(replay_latest(self._reader().client, task_id, steps=steps))
+
+    @property
+    def waiting_for(self) -> WaitingFor | None:
+        """The signals, children or time that a workflow waits for, or else None. Each access reads it again."""
+        task_id = self._control().id_in_orbit()
+        wait = WaitingFor() if task_id is None else self._reader().waiting_for(task_id)
+        return None if wait == WaitingFor() else wait
+
     @property
     def progress(self) -> Progress | None:
         """The task's latest progress, or None before its first report. Each access reads it again."""
@@ -112,6 +141,14 @@ class Controls:
     async def asignal(self, name: str, payload: Any = None) -> None:
         """The async form of `signal`."""
         await self._in_thread(lambda: self.signal(name, payload))
+
+    async def areplay(self, *, steps: bool = True) -> Self:
+        """The async form of `replay`."""
+        return await self._in_thread(lambda: self.replay(steps=steps))
+
+    async def awaiting_for(self) -> WaitingFor | None:
+        """The async form of `waiting_for`."""
+        return await self._in_thread(lambda: self.waiting_for)
 
     async def aprogress(self) -> Progress | None:
         """The async form of `progress`."""
@@ -159,6 +196,32 @@ class DirectControl:
 
     def refusals(self) -> list[Refusal]:
         return []
+
+
+def replay_latest(client: OrbitClient, task_id: str, *, steps: bool) -> str:
+    """Return the ID of the task's latest replay, after creating one if none is unfinished or has succeeded."""
+    task = client.get_task(task_id)
+    is_replay = False
+    while task.replayed_as is not None:
+        task, is_replay = client.get_task(task.replayed_as), True
+    if task.state not in (TaskState.FAILED, TaskState.EXPIRED, TaskState.CANCELED):
+        if is_replay:
+            return task.task_id
+        raise cannot_replay(f"it is {task.state}")
+    # With the revision, the key is new after an operator has undone a replay.
+    key = f"replay:{task.task_id}:{task.revision}:{steps:d}"
+    try:
+        return client.replay_task(key, task.task_id, steps=steps).task_id
+    except AlreadyExists:  # Someone else has just replayed it.
+        replayed_as = client.get_task(task.task_id).replayed_as
+        if replayed_as is None:
+            raise
+        return replayed_as
+
+
+def cannot_replay(reason: str) -> FailedPrecondition:
+    message = f"only a failed, expired or canceled task can be replayed, but {reason}"
+    return FailedPrecondition(code="FAILED_PRECONDITION", status=409, message=message)
 
 
 def warn_of_refused(task_ids: Sequence[str]) -> None:

@@ -8,10 +8,12 @@ from itertools import islice
 from typing import NamedTuple
 
 from orbit_sdk.contract.limits import PAGE_LIMIT_MAX
+from orbit_sdk.encoding.text_forms import parse_instant
 from orbit_sdk.encoding.wire import Call, Request
 from orbit_sdk.errors import NotFound
 from orbit_sdk.models.children import ChildCounts
 from orbit_sdk.models.tasks import Attempt, Task
+from orbit_sdk.models.waits import WaitingFor
 from orbit_sdk.states import TaskState
 lazy from orbit_sdk.client.blocking import OrbitClient
 
@@ -41,6 +43,15 @@ class TaskReader:
 
     def child_counts(self, task_id: str) -> ChildCounts:
         return self.client.task_child_counts(task_id)
+
+    def waiting_for(self, task_id: str) -> WaitingFor:
+        """The answer is empty unless the task's own code waits."""
+        waiting = self.client.get_task(task_id).waiting
+        if waiting is None or waiting.reason != "WAITS":
+            return WaitingFor()
+        detail = waiting.detail
+        until = parse_instant(detail["until"]) if "until" in detail else None
+        return WaitingFor(tuple(detail.get("signals", ())), "children_left" in detail, until)
 
     def wait(self, task_id: str, timeout: float | None) -> Task:
         """Wait until the task has ended or is UNKNOWN. Raises WaitTimeout."""

@@ -7,10 +7,11 @@ from functools import partial
 from typing import Any
 
 from orbit_sdk.encoding.text_forms import format_instant
-from orbit_sdk.states import Policy, TaskState
+from orbit_sdk.states import ENDS, Policy, TaskState
 from orbit_sdk.testing.simulation.fairness import Key
 from orbit_sdk.testing.simulation.ordering import halts, heads, waits_for_other_run
 from orbit_sdk.testing.simulation.rows import QueueRow, TaskRow
+from orbit_sdk.testing.simulation.selections import is_retrying
 from orbit_sdk.testing.simulation.store import Store
 
 _AGED_STEP = timedelta(seconds=30)  # the head start for each level of priority
@@ -38,12 +39,17 @@ def start_next(store: Store, can_run: Callable[[TaskRow], object]) -> TaskRow | 
 
 
 def waiting_reason(store: Store, task: TaskRow) -> dict[str, Any] | None:
-    """The task's waiting reason, if that is its sequence, a snooze, a hold or its fairness key."""
+    """The task's waiting reason, if that is its sequence, its own wait, a snooze, a hold or its fairness key."""
     queue = store.queues[task.queue_id]
     if task.is_behind_head:
         head = heads(store.tasks)[task.sequence_key]
         detail = {"sequence_key": task.sequence_key, "head_task_id": head.task_id, "head_state": head.state.value}
         return {"reason": "SEQUENCE", "detail": {**detail, "halted": halts(head)}}
+    if task.state is TaskState.SCHEDULED and task.wait is not None and not is_retrying(task):
+        detail = {name: task.wait[name] for name in ("until", "signals") if name in task.wait}
+        if "children" in task.wait:
+            detail["children_left"] = sum(child.state not in ENDS for child in store.children(task))
+        return {"reason": "WAITS", "detail": detail}
     if task.is_snoozed:
         return {"reason": "SNOOZED", "detail": {"available_at": format_instant(task.available_at)}}
     if task.state is not TaskState.READY or queue.paused:

@@ -95,7 +95,7 @@ def run_now(store: Store, task_id: str, revision: str) -> TaskRow:
     if task.is_behind_head:
         raise Refused("FAILED_PRECONDITION", "the task waits for an earlier task of its sequence")
     store.check_revision(task, revision)
-    if task.state is TaskState.SCHEDULED and task.attempts and not _is_retrying(task):
+    if task.state is TaskState.SCHEDULED and task.attempts and not is_retrying(task):
         message = "the task's own code waits for a time, a signal or child tasks, and would only wait again"
         raise Refused("FAILED_PRECONDITION", message)
     task.available_at = min(task.available_at, store.now())
@@ -121,7 +121,7 @@ def _is_selected(task: TaskRow, document: Mapping[str, Any], as_of: datetime) ->
     was_waiting = task.updated_at <= as_of < task.available_at
     if not was_waiting or task.is_behind_head:
         return False
-    if task.attempts and not _is_retrying(task):
+    if task.attempts and not is_retrying(task):
         return False
     if not task.attempts and not document.get("delayed"):
         return False
@@ -129,7 +129,7 @@ def _is_selected(task: TaskRow, document: Mapping[str, Any], as_of: datetime) ->
     return document.get("error_code") in (None, error_code)
 
 
-def _is_retrying(task: TaskRow) -> bool:
+def is_retrying(task: TaskRow) -> bool:
     """Whether a task that has run waits for a retry, as opposed to a wait in its own code."""
     # A snooze counts as a retry. So does a wait with an error, as for the retries of Celery and of a step.
     return task.wait is None or task.is_snoozed or "error" in task.history[-1]

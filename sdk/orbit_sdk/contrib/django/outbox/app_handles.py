@@ -5,7 +5,7 @@
 
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, Self
 
 from asgiref.sync import sync_to_async
 
@@ -145,6 +145,12 @@ class OutboxHandle(TaskHandle[Any]):
             return super()._reader()
         backend = main_backend()
         return super()._reader() if backend is None else backend.reader
+
+    def _for_task(self, task_id: str) -> Self:
+        handle = type(self)(self._app, task_id)
+        handle._restore = self._restore
+        handle._prunable_at = datetime.now(UTC)  # The task has no entry to wait for.
+        return handle
 
     def _control(self) -> Control:
         return OutboxControl(self.reference, lambda: self._client, destination_of(None))

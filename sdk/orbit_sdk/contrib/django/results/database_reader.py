@@ -24,6 +24,7 @@ from orbit_sdk.encoding.wire import check_id, get
 from orbit_sdk.errors import ConfigError, ConnectionLost, NotFound, OrbitError, WaitTimeout, whole_wait_timeout
 from orbit_sdk.models.children import ChildCounts
 from orbit_sdk.models.tasks import Attempt, Task
+from orbit_sdk.models.waits import WaitingFor
 from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.reading import FoundTask, TagSearch, TaskReader
 from orbit_sdk.worker.databases.guard import own_statements
@@ -50,6 +51,9 @@ class DatabaseReader(TaskReader):
 
     def child_counts(self, task_id: str) -> ChildCounts:
         return self._read(task_id, StoredTasks.child_counts, self._api.child_counts)
+
+    def waiting_for(self, task_id: str) -> WaitingFor:
+        return self._read(task_id, StoredTasks.waiting_for, self._api.waiting_for)
 
     def with_tag(self, search: TagSearch) -> list[FoundTask]:
         return self._look_up(search, StoredTasks.with_tag, self._api.with_tag) or []

@@ -138,6 +138,9 @@ class OrbitTaskResult(Controls, _DeferrableResult):  # type: ignore[misc]  # The
     def _reader(self) -> TaskReader:
         return self._backend().reader
 
+    def _for_task(self, task_id: str) -> Self:
+        return cast(Self, self.task.get_backend().get_result(task_id))
+
     async def _in_thread[T](self, function: Callable[[], T]) -> T:
         return await sync_to_async(function)()  # in the thread that has the request's database connection
 

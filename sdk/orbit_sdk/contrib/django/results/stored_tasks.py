@@ -29,6 +29,7 @@ from orbit_sdk.encoding.typed_json import read
 from orbit_sdk.encoding.wire import without_none
 from orbit_sdk.models.children import ChildCounts
 from orbit_sdk.models.tasks import Attempt, Task
+from orbit_sdk.models.waits import WaitingFor
 from orbit_sdk.states import Policy, RetryMode
 from orbit_sdk.tasks.reading import CANCELABLE, FoundTask, TagSearch, with_shared_tasks
 
@@ -66,6 +67,12 @@ _STATE = "SELECT t.task_id, t.state, t.attempts, t.replayed_as, t.replayed_from,
 _PROGRESS = """
     SELECT progress_percent AS percent, progress_message AS message FROM {orbit}orbit_attempt
     WHERE task_id = %s AND progress_percent IS NOT NULL ORDER BY number DESC LIMIT 1
+"""
+# A row of `orbit_wait` outlasts its wait. A retry or a snooze has one too, but is in the lane BACK_OFF (4).
+_WAIT = """
+    SELECT w.signals, w.child_id, w.until, t.available_at
+    FROM {orbit}orbit_task t JOIN {orbit}orbit_wait w ON w.task_id = t.task_id
+    WHERE t.task_id = %s AND t.state = 'SCHEDULED' AND t.lane <> 4 AND w.attempt = t.attempts
 """
 _ATTEMPTS = """
     SELECT attempt_id, number AS attempt, state, worker_name, started_at, finished_at, error,
@@ -163,6 +170,17 @@ class StoredTasks:
             return None
         counts = count_children(self._select, task["task_id"], table_prefix="{orbit}")
         return ChildCounts(**counts)
+
+    def waiting_for(self, task_id: str) -> WaitingFor | None:
+        task = self._find(_TASK_ID, task_id)
+        if task is None:
+            return None
+        for wait in self._tables.rows(_WAIT, task["task_id"]):
+            # A task that keeps restarting without progress resumes later than it has asked to.
+            until_us = None if wait["until"] is None else max(wait["until"], wait["available_at"])
+            until = None if until_us is None else _EPOCH + timedelta(microseconds=until_us)
+            return WaitingFor(tuple(decode(wait["signals"])), wait["child_id"] is not None, until)
+        return WaitingFor()
 
     def states(self, task_ids: list[str]) -> list[Row]:
         sql = f"{_STATE} WHERE t.task_id IN ({_placeholders(task_ids)}) AND {_IN_NAMESPACE}"

@@ -10,7 +10,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field, fields
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, NoReturn, Self
+from typing import Any, NoReturn, Self, cast
 
 from django.tasks.backends.immediate import ImmediateBackend
 
@@ -32,7 +32,7 @@ from orbit_sdk.errors import FailedPrecondition
 from orbit_sdk.models import workflow_calls
 from orbit_sdk.models.tasks import SubmitTask, Task
 from orbit_sdk.states import ENDS, TaskState
-from orbit_sdk.tasks.controls import Control, DirectControl, Refusal
+from orbit_sdk.tasks.controls import Control, DirectControl, Refusal, cannot_replay
 from orbit_sdk.tasks.reading import TaskReader
 from orbit_sdk.testing.simulation.orbit import SimulatedOrbit
 from orbit_sdk.testing.simulation.rows import TaskRow
@@ -64,6 +64,18 @@ class ImmediateResult(OrbitTaskResult):  # type: ignore[misc]  # The stubs omit 
     def wait(self, timeout: float | None = None) -> Self:
         """Return this result at once: nothing runs in the background."""
         return self
+
+    def replay(self, *, steps: bool = True) -> Self:
+        """Run the task again before returning."""
+        if self._orbit is not None:
+            return super(ImmediateResult, self).replay(steps=steps)
+        if self.status != compat.TaskResultStatus.FAILED:
+            raise cannot_replay("it has succeeded")
+        return cast(Self, self.task.enqueue(*self.args, **self.kwargs))
+
+    def _for_task(self, task_id: str) -> Self:
+        assert self._orbit is not None, "a task that Django ran has no id in Orbit to replay"
+        return cast(Self, self._orbit.run_replay(task_id))
 
     def attach(self, orbit: _ImmediateOrbit) -> None:
         object.__setattr__(self, "_orbit", orbit)
@@ -200,6 +212,19 @@ class _ImmediateOrbit(SimulatedOrbit):
             name, version, function = task.module_path, VERSION, partial(self._run_django_task, task)
         if self._handlers.get(name, version) is None:
             self._handlers.add(function, name=name, version=version)
+
+    def run_replay(self, task_id: str) -> ImmediateResult:
+        """Make the root's replay the new root, and run it."""
+        original = self._root
+        if original.metadata["task_id"] != task_id:
+            self._root = _new_result(self._backend, original.task, task_id, original.args, original.kwargs)
+            building.set_tags(self._root, original.tags)
+            self._root.metadata.update(task_id=task_id)
+            self._root.attach(self)
+            update_result(self._root, enqueued_at=_now())
+            original.metadata.update(replayed_as=task_id)
+            self.run_root()
+        return self._root
 
     def run_root(self) -> None:
         """Run all tasks as far as they can go, and update the root's result."""

@@ -48,6 +48,8 @@ USES = {
     "signal": lambda result: result.signal("go"),
     "progress": lambda result: result.progress,
     "refusals": lambda result: result.refusals,
+    "waiting_for": lambda result: result.waiting_for,
+    "replay": lambda result: result.replay(),
     "child_counts": lambda result: result.child_counts(),
 }
 

@@ -1,0 +1,1 @@
+"""The programs that run in the environment of the comparison, which lacks the development tools."""

@@ -31,22 +31,32 @@ def main():
 
 
 def search(arguments):
-    from tests.system.plain_python.search import Search, scenarios_of
+    from tests.system.plain_python.search import Search
 
     searching = Search(arguments.without)
     started_at = time.monotonic()
-    for seed in arguments.seeds or itertools.count(arguments.first_seed):
-        if not arguments.seeds and time.monotonic() - started_at >= arguments.minutes * 60:
-            break
-        for scenario in scenarios_of(seed):
-            faulthandler.dump_traceback_later(HANG_SECONDS, exit=True)
-            if trial := searching.attempt(scenario):
-                print(f"seed {seed}, program {searching.programs}: {trial}\n", flush=True)
+    for origin, scenario in _scenarios(arguments):
+        faulthandler.dump_traceback_later(HANG_SECONDS, exit=True)
+        if trial := searching.attempt(scenario):
+            print(f"{origin}, program {searching.programs}: {trial}\n", flush=True)
     faulthandler.cancel_dump_traceback_later()
     for situation, programs in sorted(searching.situations.items()):
         print(f"{programs:8} {situation}")
     print(f"{searching.programs} programs in {time.monotonic() - started_at:.0f} s, {searching.broken} with a finding")
     return 1 if searching.broken else 0
+
+
+def _scenarios(arguments):
+    from tests.system.plain_python.examples import EXAMPLES
+    from tests.system.plain_python.search import scenarios_of
+
+    ends_at = time.monotonic() + arguments.minutes * 60
+    yield from EXAMPLES.items()
+    for seed in arguments.seeds or itertools.count(arguments.first_seed):
+        if not arguments.seeds and time.monotonic() >= ends_at:
+            return
+        for scenario in scenarios_of(seed):
+            yield f"seed {seed}", scenario
 
 
 if __name__ == "__main__":

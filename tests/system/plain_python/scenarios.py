@@ -217,13 +217,14 @@ class _Blocks:
     def _enqueue(self, depth):
         return Enqueue(
             is_shared=self._sometimes(),
-            names_error=self._pick(False, True),
+            names_error=self._pick(True, True, False),
             varies=self._sometimes("changes") and self._sometimes(),
             for_tenant=self._sometimes(),
         )
 
     def _recipe(self, depth):
-        return self._step(depth, (self._pick(Remind(), Reindex()),), self._pick(None, ONCE))
+        for_each_tenant = Loop((Enqueue(for_tenant=True),), self._pick(*CHANGING_ROWS))
+        return self._step(depth, (self._pick(Remind(), Reindex(), for_each_tenant),), self._pick(None, ONCE, ONCE))
 
     def _wait(self, depth):
         body = self._block(depth, (0, 0, 1)) if depth < DEPTH_MAX else ()
@@ -241,12 +242,13 @@ class _Blocks:
         return Try(self._block(depth, (0, 1, 2), ends_attempt=True), cleanup=self._block(depth, (1, 2)))
 
     def _try_except(self, depth):
-        failing = [self._failing_step(depth) for _ in range(self._pick(0, 1, 1, 2))]
+        failing = [self._failing_step(depth) for _ in range(self._pick(1, 2, 0))]
+        alert = self._pick((), (Enqueue(names_error=True),))
         return Try(
             self._block(depth, (0, 1, 2)) + tuple(failing),
             catches=self._pick("Exception", "Exception", "ConnectionError", f"bank.{DECLINED}"),
-            handler=self._block(depth, (1, 1, 2, 0)),
-            raises_again=self._sometimes(),
+            handler=alert + self._block(depth, (1, 0, 2)),
+            raises_again=self._pick(False, True),
             fallback=self._block(depth, (0, 1)),
             cleanup=self._block(depth, (1,)) if self._sometimes("cleanups") else (),
         )

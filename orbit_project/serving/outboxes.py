@@ -15,7 +15,6 @@ import os
 import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -33,7 +32,7 @@ from tasks_app.contract.outbox.exports import ExportedEntry, entries_to_export
 from tasks_app.contract.outbox.orbit import Orbit
 from tasks_app.contract.outbox.pruning import Pruner, Release
 from tasks_app.contract.outbox.relay import BATCH_ENTRIES_MAX, Rounds
-from tasks_app.contract.outbox.rows import Answer, Row, Status, Unsendable, body_of, queue_of
+from tasks_app.contract.outbox.rows import Answer, Row, Sender, Status, Unsendable, body_of, queue_of
 from tasks_app.contract.outbox.table import OutboxTable
 from tasks_app.contract.outbox.wakeups import BATCHING_SECONDS, Listener, socket_address
 from tasks_app.domain.audit import SYSTEM
@@ -98,8 +97,8 @@ class Outbox:
             # one also works on a server with binlog_format=STATEMENT.
             database["OPTIONS"]["isolation_level"] = "repeatable read"
         self._databases = ConnectionHandler({"default": {**database, "BELONGS_TO_PROJECT": True}})
-        self._table = OutboxTable(lambda: self.connection, _MAIN_DESTINATION, lambda: datetime.now(UTC))
         self._barriers = OutboxBarriers(lambda: self.connection, DatabaseError)
+        self._table = OutboxTable(lambda: self.connection, _MAIN_DESTINATION)
         orbit = _ThisServer(config.namespace)
         self._rounds = Rounds(self._table, orbit)
         self._pruner = Pruner(self._table, orbit.release)
@@ -141,11 +140,11 @@ class _ThisServer(Orbit):
     def __init__(self, namespace: str) -> None:
         self._namespace = namespace
 
-    def _request(self, outbox: str, rows: Sequence[Row]) -> list[Answer]:
+    def _request(self, sender: Sender, rows: Sequence[Row]) -> list[Answer]:
         principal = self._principal()
         queue_ids = queues_by_name(principal.namespace_id)
         try:
-            body = body_of(outbox, rows, partial(queue_id_in, principal, queue_ids))
+            body = body_of(sender, rows, partial(queue_id_in, principal, queue_ids))
             answers = Delivery(principal, SYSTEM, parse_document(body, depth_max=BODY_DEPTH_MAX)).answers()
         except OrbitError as error:
             raise Unsendable(error.code, error.message) from error

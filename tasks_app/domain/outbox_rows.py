@@ -70,19 +70,20 @@ from tasks_app.wire.headers import read_traceparent
 from tasks_app.wire.strict_json import JsonNode, parse_document, read_message
 
 BODY_DEPTH_MAX: Final = limits.JSON_DEPTH_MAX + limits.BATCH_ENVELOPE_LEVELS
-_Number = Annotated[int, between(0, 10**18)]  # a position or a time, whose sums must fit into 64 bits
+_Time = Annotated[int, between(0, rows.TIME_US_MAX)]
 _Names = Annotated[list[str], count(0, 1000)]
 
 
 class OutboxRows(Message):
     outbox: Id
-    sent_at: _Number  # by the relay's clock; it shows how to correct the rows' times
+    sent_at: _Time  # by the same clock as the rows' times, which it shows how to correct
     rows: Annotated[list[Raw], count(1, CANCELS_MAX)]  # Each is parsed separately, so one bad row fails alone.
+    former_outbox: Omittable[Id] = None  # the ID under which earlier positions of this outbox may be stored
 
 
 class _Placed(Message, tag_field="kind"):
-    position: _Number
-    written_at: _Number
+    position: Annotated[int, between(0, 10**18)]
+    written_at: _Time
 
     def position_in(self, outbox: str) -> Position:
         return Position(outbox, self.position, self.written_at)
@@ -93,6 +94,7 @@ class _Call(_Placed, tag="CALL"):
     task: Raw
     traceparent: Omittable[str] = None
     from_acceptance: bool = False  # Its delay and deadline count from acceptance, and not from `written_at`.
+    is_followed: bool = False  # A newer call of its debounce group is pending too.
     cancel: Omittable[relayed_cancels.Reasoned] = None
 
 
@@ -140,7 +142,7 @@ class Delivery:
 
     def answers(self) -> list[Answer]:
         body = read_message(self.document, OutboxRows)
-        outbox, correction = body.outbox, clock_correction(body.sent_at)
+        correction = clock_correction(body.sent_at)
         nodes = self.document.members()["rows"].elements()
         answers: dict[int, Answer] = {}
         calls: dict[int, Submission] = {}
@@ -152,7 +154,7 @@ class Delivery:
                 if not isinstance(row, _Call):
                     commands[index] = row
                     continue
-                submission = self._submission(row, node.members()["task"], outbox, correction)
+                submission = self._submission(row, node.members()["task"], body, correction)
             except OrbitError as error:
                 answers[index] = _answer_to(error)
                 if not answers[index].is_final and (task := node.members().get("task")):
@@ -164,21 +166,23 @@ class Delivery:
         answers |= zip(calls, self._accept(list(calls.values())), strict=True)
         if commands:
             current = self if self.reread is None else replace(self, principal=self.reread())
-            answers |= current._apply_commands(commands, outbox)
+            answers |= current._apply_commands(commands, body)
         return [answers.get(index, Answer(Status.WAITING)) for index in range(len(nodes))]
 
-    def _submission(self, row: _Call, task: JsonNode, outbox: str, clock_correction: int) -> Submission:
+    def _submission(self, row: _Call, task: JsonNode, body: OutboxRows, clock_correction: int) -> Submission:
         key = check_idempotency_key([row.key])
-        request, position = read_stored_task(task), row.position_in(outbox)
+        request, position = read_stored_task(task), row.position_in(body.outbox)
         return Submission(
             key,
             request,
             digest(request, self.principal.policy),
             actor=self.actor,
             traceparent=read_traceparent(row.traceparent),
-            enqueued_at=position.written_at + clock_correction,
+            enqueued_at=max(0, position.written_at + clock_correction),
             from_acceptance=row.from_acceptance,
             position=position,
+            former_outbox=body.former_outbox,
+            is_followed=row.is_followed,
             # A call that was canceled in the outbox becomes a tombstone. Only the actor and the reason matter here.
             canceled_by=None if row.cancel is None else StandingCancel(0, Criteria(), self.actor, row.cancel.reason),
         )
@@ -200,7 +204,7 @@ class Delivery:
                 answers.append(_answer_to(result.error))
         return answers
 
-    def _apply_commands(self, rows: dict[int, _Command], outbox: str) -> dict[int, Answer]:
+    def _apply_commands(self, rows: dict[int, _Command], body: OutboxRows) -> dict[int, Answer]:
         """Applies the commands in rounds, so that the cancels of a round can be applied together.
 
         A command that follows a cancel of the same task waits for the next round.
@@ -226,7 +230,7 @@ class Delivery:
                         case _Signal():
                             answers[index] = self._signal(subject, row)
                         case _Schedule():
-                            answers[index] = self._change_schedule(row, outbox)
+                            answers[index] = self._change_schedule(row, body)
                 except OrbitError as error:
                     answers[index] = _answer_to(error)
                 if index in answers and not answers[index].is_final:
@@ -271,13 +275,14 @@ class Delivery:
             raise AlreadyExists(f"the signal {name!r} was already sent to this task with another payload") from None
         return Answer(Status.DONE)
 
-    def _change_schedule(self, row: _Schedule, outbox: str) -> Answer:
+    def _change_schedule(self, row: _Schedule, body: OutboxRows) -> Answer:
         """An overtaken change does nothing, and is answered DONE."""
         principal, task = self.principal, text_of(row.task)
         # `require_latest` runs first in each transaction, and stores the position or raises Overtaken. Positions are
         # kept by plan name, because `a:daily` and `b:daily` have the same `row.reference`.
         names = {row.name, *row.deleted}
-        require_latest = partial(editing.advance_position, principal.namespace_id, names, row.position_in(outbox))
+        position = row.position_in(body.outbox)
+        require_latest = partial(editing.advance_position, principal.namespace_id, names, position, body.former_outbox)
         try:
             principal.require(Action.PLANS_MANAGE)
             with suppress(editing.Overtaken):

@@ -28,7 +28,7 @@ from tasks_app.contract.declarations import (
     value_faults,
 )
 from tasks_app.contract.decoding import text_of
-from tasks_app.contract.outbox.rows import remaining_wait_ms
+from tasks_app.contract.outbox.rows import followed_wait_ms, remaining_wait_ms
 from tasks_app.contract.task_fields import CONTINUE as CONTINUE
 from tasks_app.contract.task_fields import HALT, PAYLOAD_SIZE, TaskRequest
 from tasks_app.contract.task_fields import Debounce as Debounce
@@ -151,6 +151,20 @@ def resolve_times(
         available_at = due_at(replace(request.debounce, wait_ms=wait_ms), now_us, group)
     deadline_at = None if request.expires_in_ms is None else called_at + request.expires_in_ms * US_PER_MS
     return available_at, deadline_at
+
+
+def held_until(
+    request: SubmitRequest, now_us: int, group: OpenGroup | None, called_at: int, deadline_at: int | None
+) -> int:
+    """Returns until when a debounced task waits for a newer call that is in its outbox, or 0 if it does not."""
+    if request.debounce is None:
+        return 0
+    wait_ms = followed_wait_ms(
+        burst_ms=0 if group is None else (called_at - group.began_at) // US_PER_MS,
+        max_wait_ms=request.debounce.max_wait_ms,
+        left_ms=None if deadline_at is None else (deadline_at - now_us) // US_PER_MS,
+    )
+    return 0 if wait_ms is None else now_us + wait_ms * US_PER_MS
 
 
 def time_of_call(now_us: int, enqueued_at: int | None) -> int:

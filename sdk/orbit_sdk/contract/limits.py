@@ -84,6 +84,7 @@ WATCH_PERIOD = timedelta(days=30)
 
 # A deleted task leaves nothing behind by which its ID could be told from one that never existed.
 NO_SUCH_TASK = "no such task; it may have been deleted after its retention period"
+NOT_LATEST_CALL = "the task is not the latest call of its debounce key, so a replay could overwrite newer work"
 
 # A task with the option `sensitive` has its payload erased after it ends. If a reconciliation has ended it, the payload
 # is kept this long, because a worker may not have declared its `on_settled` task yet.

@@ -9,7 +9,7 @@ end. This also applies to an ended task with `losses` (expired leases), whose wo
 A submit locks the row of its group and then the group's newest task. The first lock serializes the submits, and the
 second decides the race with a worker that starts the task.
 
-Calls from an outbox can arrive out of order, so each brings its *position* in that outbox. A call is *late* if it was
+Calls can commit out of order, so each from an outbox brings its *position* there. A call is *late* if it was
 written before the call of the waiting task. Its own task is then canceled, and the waiting task stays.
 """
 
@@ -28,7 +28,7 @@ from tasks_app.domain.core.records.rows import TaskRow
 from tasks_app.domain.core.submission.values import KeyTaken, NewTask
 from tasks_app.domain.merging.merged_calls import MergingCall
 from tasks_app.instants import US_PER_MS
-from tasks_app.rules.submission_request import OpenGroup, SubmitRequest
+from tasks_app.rules.submission_request import OpenGroup, SubmitRequest, resolve_times
 from tasks_app.runtime.hints import HintKind
 from tasks_app.states import NOT_STARTED, UNFINISHED, EventType, TaskState
 
@@ -68,6 +68,7 @@ class DebounceGroups:
         self._open: dict[str, OpenGroup] = {}
         self._changed: dict[str, GroupRow] = {}
         self._positions: dict[str, Position | None] = {}
+        self._replayable: set[str] = set()  # the groups whose newest task has not succeeded, and so may need a replay
         for row in locked:
             group_id, task_id, began_at, *_ = row
             self._positions[group_id] = row.position
@@ -75,7 +76,9 @@ class DebounceGroups:
             task = tasks.get(task_id)
             if task is None:
                 continue
-            self._last_started[group_id] = _to_follow_after(task)
+            self._last_started[group_id] = to_follow_after(task)
+            if task.state is not TaskState.SUCCEEDED:
+                self._replayable.add(group_id)
             if task.state in NOT_STARTED and task.attempts == 0:
                 self._open[group_id] = OpenGroup(task_id, began_at, task.available_at)
 
@@ -92,12 +95,13 @@ class DebounceGroups:
         submission, task, _ = new
         group, latest_position = self._open.get(group_id), self._positions.get(group_id)
         # The call is late.
-        if group is not None and submission.position is not None and submission.position.precedes(latest_position):
+        if group is not None and submission.precedes(latest_position):
             self.replaced[task.task_id] = _Replacement(group.task_id, submission.actor)
             self.merging_calls.append(MergingCall(group.task_id, group.task_id, task.task_id, task.tags))
             return
         # A new group begins at the time of the call. That is earlier than now if the call has waited in an outbox.
-        began_at = task.available_at - debounce.wait_ms * US_PER_MS
+        due_at, _ = resolve_times(submission.request, task.created_at, enqueued_at=submission.periods_start_at)
+        began_at = due_at - debounce.wait_ms * US_PER_MS
         if group is not None:
             self.replaced[group.task_id] = _Replacement(task.task_id, submission.actor)
             self.merging_calls.append(MergingCall(group.task_id, task.task_id, task.task_id, task.tags))
@@ -107,6 +111,21 @@ class DebounceGroups:
         self.follows[task.task_id] = self._last_started.get(group_id)
         self._open[group_id] = OpenGroup(task.task_id, began_at, task.available_at)
         self._changed[group_id] = GroupRow(group_id, task.task_id, began_at, *(position or ()))
+
+    def add_ended(self, new: NewTask) -> None:
+        """Makes a task that ends on arrival its group's newest, so that it can be replayed. It replaces no task.
+
+        A canceled call does not take that place from a task that may need it.
+        """
+        submission, task, canceled_by = new
+        group_id = _group_id(submission.request)
+        if group_id is None or group_id in self._open or submission.precedes(self._positions.get(group_id)):
+            return
+        if canceled_by is not None and group_id in self._replayable:
+            return
+        position = self._positions[group_id] = submission.position or self._positions.get(group_id)
+        self.follows[task.task_id] = self._last_started.get(group_id)
+        self._changed[group_id] = GroupRow(group_id, task.task_id, task.created_at, *(position or ()))
 
     def store(self, tx: Tx) -> None:
         """Raises KeyTaken if another submit inserted a group first: an absent row cannot be locked."""
@@ -133,7 +152,7 @@ class DebounceGroups:
             ledger.write_audit(actor or credential, "task.superseded", row, revision=row.revision - 1, data=data)
 
 
-def _to_follow_after(newest: TaskRow) -> str | None:
+def to_follow_after(newest: TaskRow) -> str | None:
     """Returns the task that the key's next task must follow, if any."""
     # A restore can make a task UNKNOWN without an attempt.
     if not newest.attempts and newest.state is not TaskState.UNKNOWN:

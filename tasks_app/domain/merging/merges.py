@@ -31,9 +31,12 @@ class Merges:
         request = submission.request
         if canceled_by is not None:
             self.unique_keys.add(request, receipt, ends_at_once=True)
+            self.debounce_groups.add_ended(new)
         elif new.has_expired:
             if self.debounce_groups.open_for(request) is not None:  # It can continue a group, but begins none.
                 self.debounce_groups.add(new)
+            else:
+                self.debounce_groups.add_ended(new)
         else:
             self.debounce_groups.add(new)
             self.unique_keys.add(request, receipt, ends_at_once=False, may_borrow=submission.resumes_sequence)

@@ -128,22 +128,36 @@ class Overtaken(Exception):
     """A later change of the schedule has been applied."""
 
 
-def advance_position(namespace_id: str, plan_names: Collection[str], position: Position, tx: Tx) -> None:
+def advance_position(
+    namespace_id: str, plan_names: Collection[str], position: Position, former_outbox: str | None, tx: Tx
+) -> None:
     """Locks the schedule's position, and moves it to this change. Raises Overtaken.
 
     Each of the plan's current and former names has a position, so that the order survives the renaming of its task.
     """
     for name in sorted(plan_names):
-        _advance(hashlib.sha256(f"{namespace_id}{position.outbox}{name}".encode()).hexdigest()[:32], position, tx)
+        _advance(_schedule_id(namespace_id, position.outbox, name), position, tx)
+        if former_outbox not in (None, position.outbox):
+            stored = _stored_position(_schedule_id(namespace_id, former_outbox, name), tx)
+            if position.precedes(stored, former_outbox=former_outbox):
+                raise Overtaken
+
+
+def _schedule_id(namespace_id: str, outbox: str | None, plan_name: str) -> str:
+    return hashlib.sha256(f"{namespace_id}{outbox}{plan_name}".encode()).hexdigest()[:32]
 
 
 def _advance(schedule_id: str, position: Position, tx: Tx) -> None:
     insert, params = insert_statement("orbit_schedule_position", _COLUMNS, [(schedule_id, *position, tx.now_us)])
     lock = tx.dialect.on_conflict("orbit_schedule_position", ["schedule_id"], {"updated_at": "{new}"})
     tx.execute(f"{insert} {lock}", params)
-    select = "SELECT outbox_id, outbox_position, written_at FROM orbit_schedule_position WHERE schedule_id = %s"
-    (latest,) = tx.rows(select, [schedule_id])
-    if position.precedes(Position(*latest)):
+    if position.precedes(_stored_position(schedule_id, tx)):
         raise Overtaken
     update = "UPDATE orbit_schedule_position SET outbox_position = %s, written_at = %s WHERE schedule_id = %s"
     tx.execute(update, [position.number, position.written_at, schedule_id])
+
+
+def _stored_position(schedule_id: str, tx: Tx) -> Position | None:
+    select = "SELECT outbox_id, outbox_position, written_at FROM orbit_schedule_position WHERE schedule_id = %s"
+    rows = tx.rows(select, [schedule_id])
+    return Position(*rows[0]) if rows else None

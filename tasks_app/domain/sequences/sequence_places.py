@@ -135,8 +135,8 @@ def _ordered_group(submission: Submission) -> _OrderedGroup | None:
     request = submission.request
     if request.sequence_key is not None:
         return _OrderedGroup("sequence_key", "sequence", (request.sequence_key,))
-    # A debounced call from an outbox has a position, so its order of arrival does not matter.
-    if request.debounce is not None and submission.position is None:
+    # A tombstone never runs, so its order of arrival does not matter.
+    if request.debounce is not None and submission.canceled_by is None:
         return _OrderedGroup("debounce", "debounce group", (request.queue_id, request.handler, request.debounce.key))
     return None
 

@@ -109,12 +109,15 @@ def write(*keys: str, queue: str = "work", priority: int | None = None) -> None:
 
 @contextmanager
 def outbox_statements(before_update: Callable[[], object] = lambda: None) -> Iterator[list[str]]:
-    """Collect the first word of each statement on the outbox's tables, on any connection."""
+    """Collect the first word of each statement on the outbox's tables, on any connection.
+
+    The outbox's identity is left out, because a relay reads it only once a minute.
+    """
     verbs: list[str] = []
     execute = CursorWrapper._execute
 
     def observe(cursor: CursorWrapper, statement: str, *arguments: Any) -> Any:
-        if "orbit_outbox_" in statement:
+        if "orbit_outbox_" in statement and "outboxidentity" not in statement:
             verbs.append(statement.split()[0].lstrip("("))
             if verbs[-1] == "UPDATE" and verbs.count("UPDATE") == 1:
                 before_update()

@@ -139,6 +139,7 @@ def installed(*, batch_size, policy, has_node, has_tenants):
             enter(mock.patch(name, value))
         enter(mock.patch.object(sweeps, "_selector", BatchSelector()))
         enter(mock.patch.object(type(connection.dialect), "now_us_sql", None))  # The process's clock is used instead.
+        enter(mock.patch.dict("orbit_sdk.contract.outbox.clock.NOW_US_SQL", clear=True))  # The same for the outbox.
         installation = Installation(enter(time_machine.travel(START, tick=False)), credentials_file)
         enter(mock.patch.object(HttpTransport, "send", installation.send))
         enter(mock.patch.object(transactions, "preconditions", [installation.before_transaction]))

@@ -233,7 +233,7 @@ class Commands:
         self._record(list(answers.items()))
 
     def _answers(self, items: Sequence[_Item]) -> dict[Command, Answer]:
-        answers = self._orbit.deliver(self._table.outbox_id, [item.row for item in items])
+        answers = self._orbit.deliver(self._table.sender(), [item.row for item in items])
         by_command = {}
         for item, answer in zip(items, answers, strict=True):
             # The entry was canceled after this signal was written, so the refusal is no error of its sender.

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple, TextIO
 
+from .identity import read_identity
 from .key_rotation import counts_from_acceptance
 from .rows import Position
 from .table import OutboxTable
@@ -24,7 +25,8 @@ class ExportedEntry(NamedTuple):
 
 
 def entries_to_export(table: OutboxTable) -> Iterator[ExportedEntry]:
-    quote, outbox = table.connection.ops.quote_name, table.outbox_id
+    quote = table.connection.ops.quote_name
+    outbox = read_identity(table.connection, table.destination, may_store=False).outbox_id
     columns = f"id, {quote('key')}, request, task_id, created_at, fairness_hash, COALESCE({quote('position')}, id)"
     condition = "id > %s AND destination = %s AND (state = 'SENT' OR state = 'PENDING' AND canceled_at IS NULL)"
     statement = f"SELECT {columns} FROM {table.by_index('PRIMARY')} WHERE {condition} ORDER BY id LIMIT {PAGE_ENTRIES}"

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import ClassVar
 
 from .pruning import Release
-from .rows import Answer, Row, Status, Unsendable
+from .rows import Answer, Row, Sender, Status, Unsendable
 
 FIRST_DELAY_SECONDS = 1.0
 LONGEST_DELAY_SECONDS = 60.0
@@ -17,20 +17,20 @@ class Orbit(ABC):
     log: ClassVar[logging.Logger]
     is_unreachable = False  # A failure to reach Orbit ends the current round.
 
-    def deliver(self, outbox: str, rows: Sequence[Row]) -> list[Answer]:
+    def deliver(self, sender: Sender, rows: Sequence[Row]) -> list[Answer]:
         """Return an answer for each row. If one row fails the whole request, send them one by one.
 
         Once a row must be tried again, the later ones are not sent, because they could overtake it.
         """
         try:
-            return self._request(outbox, rows) if rows else []
+            return self._request(sender, rows) if rows else []
         except Unsendable as error:
             if len(rows) == 1:
                 return [error.answer]
         answers: list[Answer] = []
         for row in rows:
             may_overtake = bool(answers) and not answers[-1].is_final
-            answers += [Answer(Status.WAITING)] if may_overtake else self.deliver(outbox, [row])
+            answers += [Answer(Status.WAITING)] if may_overtake else self.deliver(sender, [row])
         return answers
 
     def backoff_seconds(self, answer: Answer, attempts: int) -> float | None:
@@ -41,7 +41,7 @@ class Orbit(ABC):
         return max(longest * random.uniform(0.5, 1), answer.retry_after_ms / 1000)  # noqa: S311 (not a secret)
 
     @abstractmethod
-    def _request(self, outbox: str, rows: Sequence[Row]) -> list[Answer]:
+    def _request(self, sender: Sender, rows: Sequence[Row]) -> list[Answer]:
         """Send the rows in one request. Raises Unsendable if one of them may have made the whole request fail."""
 
     @abstractmethod

@@ -4,7 +4,8 @@ An entry stays PENDING until its outcome is known, and Orbit answers a repeat wi
 relays can send one entry. No transaction is open during a request.
 
 A backlog is sent by priority, but every fourth batch goes by age, so that no entry starves. The relay preserves the
-order only within a sequence, and between a cancel and a later call which could merge with the canceled task.
+order only within a sequence or a debounce group, and between a cancel and a later call which could merge with the
+canceled task.
 """
 
 import itertools
@@ -14,6 +15,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from .commands import Commands
+from .debounce import GroupCalls, RecentGroups
 from .erasures import erase_due
 from .key_rotation import KeyRotation, counts_from_acceptance
 from .orbit import Orbit
@@ -23,7 +25,6 @@ from .statements import Changes
 from .table import BY_AGE, BY_PRIORITY, Entry, OutboxTable, Work
 
 BATCH_ENTRIES_MAX = 32
-OVERTAKEN_MAX = 500  # the most entries of one debounce group that a round sends ahead of their turn
 ATTEMPTS_BEFORE_WARNING = 3  # a server's restart, or a queue that is full for a moment, is not worth a warning
 WARNING_SECONDS = 60.0
 ORDERS = (BY_PRIORITY, BY_PRIORITY, BY_PRIORITY, BY_AGE)  # of successive batches
@@ -54,7 +55,8 @@ class Rounds:
         self._batch = batch
         self._rotation = KeyRotation(table)
         self._sequences = Sequences(table)
-        self._commands = Commands(table, orbit, self._send_ahead)
+        self._recent_groups = RecentGroups(table)
+        self._commands = Commands(table, orbit, self._send_tombstones)
         self._orders = itertools.cycle(ORDERS)
         self._has_backlog = False
         self._warn_at = 0.0
@@ -62,14 +64,11 @@ class Rounds:
     def run(self) -> RoundResult:
         work = self._find_work()
         batch = self._batch_of(work)
-        chosen = self._sequences.choose(batch)
-        status_by_id = self._send(chosen)
-        self._send_overtaken([entry for entry in chosen if status_by_id.get(entry.id) == Status.DONE])
-        statuses = Counter(status_by_id.values())
-        result = RoundResult(seen=len(batch), is_retry=bool(batch) and all(entry.attempts for entry in batch))
-        result.add(statuses)
-        # Fewer statuses than entries means that some due entries were not tried.
-        result.may_have_more = work.has_commands or statuses.total() < len(work.entries)
+        status_by_id = self._send_batch(self._sequences.choose([*batch, *self._calls_ahead_of_turn(batch)]))
+        is_retry = bool(batch) and all(entry.attempts for entry in batch)
+        result = RoundResult(seen=max(len(batch), len(status_by_id)), is_retry=is_retry)
+        result.add(Counter(status_by_id.values()))
+        result.may_have_more = work.has_commands or any(entry.id not in status_by_id for entry in work.entries)
         if work.has_commands and not self._orbit.is_unreachable:
             statuses = self._commands.deliver_due()
             result.add(statuses)
@@ -100,48 +99,82 @@ class Rounds:
         self._rotation.put_back([entry.id for entry in entries[len(fitting) :]])
         return fitting
 
-    def _send_overtaken(self, accepted: Sequence[Entry]) -> None:
-        """Send now the older calls that these entries have *overtaken* in their debounce groups.
+    def _calls_ahead_of_turn(self, batch: Sequence[Entry]) -> list[Entry]:
+        """Return the calls in a backlog that may replace a waiting task, and are not in the batch."""
+        if not self._has_backlog:
+            return []
+        ids = {entry.id for entry in batch}
+        return [entry for entry in self._recent_groups.take_next_calls(self._batch) if entry.id not in ids]
 
-        Orbit discards such a call, but would run it if it arrived after the newer task's start.
-        """
-        debounced = [entry for entry in accepted if entry.debounce_group is not None and not entry.is_canceled]
-        self._send_ahead(self._table.overtaken_by(debounced, OVERTAKEN_MAX))
+    def _send_batch(self, batch: Sequence[Entry]) -> dict[int, str]:
+        """Send the entries and the other calls of their debounce groups. Return the statuses of those tried."""
+        groups = GroupCalls(self._table, batch, self._batch)
+        statuses: dict[int, str] = {}
+        for ids in itertools.batched(groups.ids_in_order(), self._batch, strict=False):
+            if self._orbit.is_unreachable:
+                return statuses
+            statuses |= self._send_all(self._read(ids, batch), groups)
+        groups.keep_turns()
+        return statuses
 
-    def _send_ahead(self, entry_ids: Sequence[int]) -> None:
-        """Send canceled or overtaken entries ahead of their turn. They never run, so their order does not matter."""
+    def _read(self, ids: Sequence[int], known: Sequence[Entry]) -> list[Entry]:
+        """Return these entries in order, except those that are no longer pending or must wait for a cancel."""
+        entries = {entry.id: entry for entry in known}
+        others = self._table.still_pending([entry_id for entry_id in ids if entry_id not in entries])
+        entries |= {entry.id: entry for entry in self._sequences.not_behind_cancels(others)}
+        return [entries[entry_id] for entry_id in ids if entry_id in entries]
+
+    def _send_tombstones(self, entry_ids: Sequence[int]) -> None:
+        """Send canceled entries ahead of their turn. They never run, so their order does not matter."""
         self._sequences.begin_batch()
-        for batch in itertools.batched(entry_ids, BATCH_ENTRIES_MAX, strict=False):
-            entries = self._table.still_pending(batch)
-            while not self._orbit.is_unreachable and (part := self._table.first_that_fit(entries)):
-                self._send(part)
-                entries = entries[len(part) :]
+        no_groups = GroupCalls(self._table, [], self._batch)
+        for ids in itertools.batched(entry_ids, BATCH_ENTRIES_MAX, strict=False):
+            self._send_all(self._table.still_pending(ids), no_groups)
 
-    def _send(self, entries: Sequence[Entry]) -> dict[int, str]:
+    def _send_all(self, entries: Sequence[Entry], groups: GroupCalls) -> dict[int, str]:
+        """Send the entries in as many requests as their sizes need, except those behind one that stays pending."""
+        statuses: dict[int, str] = {}
+        while not self._orbit.is_unreachable:
+            entries = [
+                entry for entry in entries if not (groups.must_wait(entry) or self._sequences.must_wait(entry.id))
+            ]
+            if not entries:
+                break
+            fitting = self._table.first_that_fit(entries)
+            statuses |= self._send(fitting, groups)
+            entries = entries[len(fitting) :]
+        return statuses
+
+    def _send(self, entries: Sequence[Entry], groups: GroupCalls) -> dict[int, str]:
         """Send one request, record its answers, and return the statuses of the entries that were tried."""
         reasons = self._commands.reasons_of([entry for entry in entries if entry.is_canceled])
-        rows = [self._row(entry, reasons.get(entry.id)) for entry in entries]
+        rows = [self._row(entry, reasons.get(entry.id), is_followed=groups.is_followed(entry)) for entry in entries]
         statuses: dict[int, str] = {}
         changes: dict[int, Changes] = {}
-        for entry, answer in zip(entries, self._orbit.deliver(self._table.outbox_id, rows), strict=True):
+        for entry, answer in zip(entries, self._orbit.deliver(self._table.sender(), rows), strict=True):
             # An entry that has to follow an unfinished one does not count as tried, so its row stays unchanged.
             must_wait = answer.status == Status.WAITING or self._sequences.must_wait(entry.id)
-            if not answer.is_final:
-                self._sequences.stop_at(entry.id)
             if not must_wait:
                 statuses[entry.id] = answer.status
                 changes[entry.id] = self._changes(entry, answer)
+            if not answer.is_final:
+                self._sequences.stop_at(entry.id)
+                groups.stop_at(entry, changes.get(entry.id, {}).get("next_attempt_at"))
         self._table.record_outcomes(changes, tombstones={entry.id for entry in entries if entry.is_canceled})
         self._sequences.remove_sent(changes)
+        sent = [entry for entry in entries if statuses.get(entry.id) == Status.DONE]
+        self._recent_groups.add(entry for entry in sent if not groups.is_followed(entry))
         return statuses
 
-    def _row(self, entry: Entry, reason: str | None) -> Row:
+    def _row(self, entry: Entry, reason: str | None, *, is_followed: bool) -> Row:
         members: dict[str, object] = {"kind": "CALL", "key": entry.key, "position": entry.number}
         members["written_at"] = self._table.microseconds(entry.created_at)
         if entry.traceparent:
             members["traceparent"] = entry.traceparent
         if counts_from_acceptance(entry.fairness_hash):
             members["from_acceptance"] = True
+        if is_followed:
+            members["is_followed"] = True
         if entry.is_canceled:
             members["cancel"] = {} if reason is None else {"reason": reason}
         return Row(members, entry.request)

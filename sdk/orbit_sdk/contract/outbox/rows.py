@@ -1,15 +1,16 @@
 """The messages between a relay and Orbit: the rows of `POST /v1/outbox:deliver`, and Orbit's answer to each.
 
-The body is `{"outbox": ID, "sent_at": TIME, "rows": [...]}`. Times are microseconds since 1970, by the project's clock.
-Each row has a `kind`, and these members:
+The body is `{"outbox": ID, "former_outbox": ID, "sent_at": TIME, "rows": [...]}`, with the IDs of `identity.py`. Times
+are microseconds since 1970, by the clock of the project's database. Each row has a `kind`, and these members:
 
-    CALL      key, position, written_at, task; optionally traceparent, from_acceptance and cancel: {reason}
+    CALL      key, position, written_at, task; optionally traceparent, from_acceptance, is_followed and cancel: {reason}
     CANCEL    task_id, and the fields of `tree_cancels.CancelRequest`
     SIGNAL    task_id, name, payload
     SCHEDULE  reference, position, written_at, name, deleted, times; optionally task and own_options
 
 `task_id` can be a reference. A call with `cancel` is a tombstone. With `from_acceptance`, its delay and deadline count
-from Orbit's acceptance, and not from `written_at`. `position` is the row's order in its outbox.
+from Orbit's acceptance, and not from `written_at`. `position` is the row's order in its outbox. `is_followed` says
+that a newer call of its debounce group is pending too.
 
 A SCHEDULE row sets the schedule `name` to submit `task` at `times`, and deletes the schedules named in `deleted`.
 `own_options` are the members of `task` that the caller has chosen. Deploys update the others from the task's code.
@@ -17,17 +18,20 @@ A SCHEDULE row sets the schedule `name` to submit `task` at `times`, and deletes
 
 import json
 import re
-import time
 from collections.abc import Callable, Mapping, Sequence
 from enum import StrEnum
 from typing import NamedTuple, Self
+
+from .clock import process_now_us
 
 PATH = "/v1/outbox:deliver"
 BODY_BYTES_MAX = 512 * 1024
 ROW_BYTES = 512  # the room for a row's members beside its task or payload
 CANCEL_REFUSED = "CANCEL_REFUSED"  # The tombstone was not permitted, so Orbit may have the task from another relay.
-CLOCK_SKEW_US = 10_000_000  # the most by which the clocks of a project's machines are expected to differ
+REORDER_US_MAX = 10_000_000  # the most by which a row can have been written after one with a higher position
+TIME_US_MAX = 2**53  # in the year 2255
 LATE_WAIT_MS = 10_000  # the longest that a call still waits in Orbit after spending its whole wait in an outbox
+FOLLOWED_WAIT_MS = 10_000  # how long a followed call waits for its successor, which may be canceled or refused
 _FINAL_CODES = {
     *("INVALID_ARGUMENT", "PAYLOAD_TOO_LARGE", "NOT_FOUND", "PERMISSION_DENIED"),
     *("FAILED_PRECONDITION", "IDEMPOTENCY_CONFLICT", "ALREADY_EXISTS"),
@@ -86,11 +90,19 @@ class Position(NamedTuple):
     number: int
     written_at: int
 
-    def precedes(self, other: Position | None) -> bool:
+    def precedes(self, other: Position | None, *, former_outbox: str | None = None) -> bool:
         """Whether this row was written before the other. A number that is reused after a restore has a later time."""
-        if other is None or self.outbox != other.outbox:
+        if other is None or other.outbox not in (self.outbox, former_outbox):
             return False
-        return self.number < other.number and self.written_at <= other.written_at + CLOCK_SKEW_US
+        return self.number < other.number and self.written_at <= other.written_at + REORDER_US_MAX
+
+
+class Sender(NamedTuple):
+    """The outbox that a request comes from."""
+
+    outbox_id: str
+    former_id: str
+    clock_offset_us: int  # how far the clock of its database is ahead of this process's
 
 
 class Row(NamedTuple):
@@ -106,7 +118,7 @@ class Row(NamedTuple):
         return len((self.request or self.payload or "").encode()) + len(json.dumps(self.members)) + 64
 
 
-def body_of(outbox: str, rows: Sequence[Row], queue_id_of: Callable[[str], str]) -> bytes:
+def body_of(sender: Sender, rows: Sequence[Row], queue_id_of: Callable[[str], str]) -> bytes:
     """Return a request's body. The stored JSON is spliced in as text, with each queue's name replaced by its ID."""
     texts = []
     for row in rows:
@@ -117,7 +129,9 @@ def body_of(outbox: str, rows: Sequence[Row], queue_id_of: Callable[[str], str])
         if row.payload is not None:
             text += f',"payload":{row.payload}'
         texts.append(text + "}")
-    return f'{{"outbox":"{outbox}","sent_at":{time.time_ns() // 1000},"rows":[{",".join(texts)}]}}'.encode()
+    ids = f'"outbox":"{sender.outbox_id}","former_outbox":"{sender.former_id}"'
+    sent_at = process_now_us() + sender.clock_offset_us
+    return f'{{{ids},"sent_at":{sent_at},"rows":[{",".join(texts)}]}}'.encode()
 
 
 def queue_of(request: str) -> str:
@@ -141,13 +155,26 @@ def _queue_member(request: str) -> tuple[str, int, int]:
 def remaining_wait_ms(wait_ms: int, *, outbox_ms: int, expires_in_ms: int | None) -> int:
     """Return how much of its wait a debounced call has left after `outbox_ms` in an outbox.
 
-    It always waits briefly, because a relay may have sent it just ahead of a newer call that should replace it.
+    It always waits briefly, because a newer call that should replace it may be about to commit.
     """
-    shortest_ms = min(wait_ms, LATE_WAIT_MS)
-    # That brief wait takes at most half of the time until the call's deadline, so that the call can still start.
-    if expires_in_ms is not None and expires_in_ms - outbox_ms < 2 * shortest_ms:
-        shortest_ms = max(0, expires_in_ms - outbox_ms) // 2
-    return max(wait_ms - outbox_ms, shortest_ms)
+    left_ms = None if expires_in_ms is None else expires_in_ms - outbox_ms
+    return max(wait_ms - outbox_ms, _before_deadline(min(wait_ms, LATE_WAIT_MS), left_ms))
+
+
+def followed_wait_ms(*, burst_ms: int, max_wait_ms: int | None, left_ms: int | None) -> int | None:
+    """Return how long a followed call waits at least. It was made `burst_ms` after the start of its burst.
+
+    `left_ms` is the time until its deadline. The result is None if the burst was overdue even at the call, or else a
+    stream of calls would never run.
+    """
+    if max_wait_ms is not None and burst_ms >= max_wait_ms:
+        return None
+    return _before_deadline(FOLLOWED_WAIT_MS, left_ms)
+
+
+def _before_deadline(wait_ms: int, left_ms: int | None) -> int:
+    """Limit an added wait to half of the time until the call's deadline, so that the call can still start."""
+    return wait_ms if left_ms is None else min(wait_ms, max(0, left_ms) // 2)
 
 
 def is_too_old(code: str, message: str) -> bool:

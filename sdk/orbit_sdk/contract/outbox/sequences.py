@@ -80,6 +80,10 @@ class Sequences:
             self.stop_at(entry_id)
         return [entry for entry in sendable if not self.must_wait(entry.id)]
 
+    def not_behind_cancels(self, entries: Sequence[Entry]) -> list[Entry]:
+        """Like `choose`, for further entries of the same batch, which have no sequence."""
+        return self._cancel_waits.sendable(entries)
+
     def stop_at(self, entry_id: int) -> None:
         """Note that the entry stays pending, so that the later ones of its sequence must wait."""
         digest = self._digests.get(entry_id)

@@ -9,18 +9,21 @@ While an old snapshot is open, PostgreSQL keeps the dead rows of sent entries. R
 """
 
 import hashlib
-import os
+import math
+import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
 from ..bookmarks import Bookmarks
-from . import old_rows, statements
-from .rows import BODY_BYTES_MAX, ROW_BYTES
+from . import clock, old_rows, statements
+from .identity import Identity, read_identity
+from .rows import BODY_BYTES_MAX, ROW_BYTES, Sender
 from .statements import COMMAND_TABLE, ENTRY_TABLE, Changes, id_list
 
 BEFORE_ALL_KEYS = -1  # below the `fairness_hash` of every pending entry
 SMALL_REQUEST_BYTES = BODY_BYTES_MAX // 32  # Only requests up to this size are read with their entries.
+IDENTITY_SECONDS = 60.0  # how long the outbox's identity is cached; a restore can change it
 _USUAL_COMMIT_SECONDS = 2.0  # A bookmark stays this far behind the present, because newer entries may be uncommitted.
 
 # MySQL may choose between these two. The first, by due time, is better if most pending entries are postponed. The
@@ -87,23 +90,31 @@ class Work(NamedTuple):
 
 
 class OutboxTable:
-    """`now` returns the time as the project stores it."""
-
-    def __init__(self, connection: Callable[[], Any], destination: str, now: Callable[[], datetime]) -> None:
+    def __init__(self, connection: Callable[[], Any], destination: str) -> None:
         self._connection = connection
         self.destination = destination
-        self.now = now
         self.bookmarks = Bookmarks(self.execute)
+        self._clock = clock.Clock()
+        self._identity: Identity | None = None
+        self._identity_expires_at = -math.inf
 
     @property
     def connection(self) -> Any:
         return self._connection()
 
-    @property
-    def outbox_id(self) -> str:
-        """Identifies the outbox in Orbit. It leaves out the host, which relays may reach under different names."""
-        name = os.path.basename(self.connection.settings_dict["NAME"])
-        return hashlib.sha256(f"{name}\n{self.destination}".encode()).hexdigest()[:32]
+    def sender(self) -> Sender:
+        """Return what a request says about this outbox, so that building one needs no query."""
+        if self._identity is None or time.monotonic() >= self._identity_expires_at:
+            self._identity = read_identity(self.connection, self.destination, may_store=True)
+            self._identity_expires_at = time.monotonic() + IDENTITY_SECONDS
+        return Sender(*self._identity, clock_offset_us=self.now_us() - clock.process_now_us())
+
+    def now_us(self) -> int:
+        return self._clock.now_us(self.connection)
+
+    def now(self) -> datetime:
+        """Return the database's time, as the project stores it."""
+        return clock.as_stored(self.connection, self.now_us())
 
     def may_have_work_within(self, seconds: float) -> bool:
         """A check for idle polling, which PostgreSQL plans much faster than `find_work`."""
@@ -178,29 +189,6 @@ class OutboxTable:
         source = f"{self.by_index('PRIMARY')} WHERE id IN ({id_list(ids)})"
         rows = self.execute(f"SELECT state, {self._entry_columns()} FROM {source}")
         return [Entry._make(row) for state, *row in rows if state == "PENDING"]
-
-    def overtaken_by(self, debounced: Sequence[Entry], limit: int) -> list[int]:
-        """Return the IDs of up to `limit` older pending entries in each one's debounce group."""
-        newest = {entry.debounce_group: entry for entry in sorted(debounced, key=lambda entry: entry.number)}
-        if not newest:
-            return []
-        pending = "(SELECT 'PENDING')" if self.connection.vendor == "postgresql" else "'PENDING'"
-        columns = f"id, {self.connection.ops.quote_name('position')}, burst, created_at <= %s AS is_made"
-        select = f"SELECT {columns} FROM {self.by_index('orbit_outbox_burst')}"
-        condition = f"burst = %s AND destination = %s AND state = {pending}"
-        statement = " UNION ALL ".join(
-            f"SELECT * FROM ({select} WHERE {condition} AND id < {entry.id:d} ORDER BY id LIMIT {limit:d}) part{part}"
-            for part, entry in enumerate(newest.values())
-        )
-        now = self.timestamp()
-        rows = self.execute(statement, *[value for group in newest for value in (now, group, self.destination)])
-        # An atomic task writes the entries of its `on_commit` callbacks in advance, with a `created_at` in the future.
-        # Until the callback makes the call, `is_made` is false, and no other call overtakes the entry.
-        return [
-            entry_id
-            for entry_id, position, group, is_made in rows
-            if is_made and (position or entry_id) < newest[group].number
-        ]
 
     def first_that_fit(self, entries: Sequence[Entry]) -> list[Entry]:
         """Return the first entries that fit into one request, at least one, with their large requests read."""

@@ -251,11 +251,15 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
     @admin.action(description=_("Resend selected refused entries"), permissions=["change"])
     def send_again(self, request: HttpRequest, entries: QuerySet[OutboxEntry]) -> None:
         refused = entries.filter(state=OutboxState.REFUSED).only("destination")
+        has_outdated = outbox.outdated(outbox.resendable(entries)).exists()
         resent_count = sum(outbox.retry(entry) for entry in refused)
         if resent_count:
             text = ngettext("%(count)s entry will be resent.", "%(count)s entries will be resent.", resent_count)
             self.message_user(request, text % {"count": resent_count}, messages.SUCCESS)
-        else:
+        if has_outdated:
+            text = gettext("A debounced entry is not resent after a later call with its key has been sent.")
+            self.message_user(request, text, messages.WARNING)
+        elif not resent_count:
             self.message_user(request, gettext("Only refused entries can be resent."), messages.WARNING)
 
     def save_model(self, request: HttpRequest, obj: OutboxEntry, form: Any, change: bool) -> None:

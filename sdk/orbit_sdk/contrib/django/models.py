@@ -215,6 +215,15 @@ class OutboxCommand(models.Model):
         return f"{self.action} {self.reference} ({self.state})"
 
 
+class OutboxIdentity(models.Model):
+    """A single row, which tells this outbox from that of another database with the same name."""
+
+    id: models.Field[int, int] = models.SmallIntegerField(primary_key=True, help_text="always 1")
+    random_id: Text = models.CharField(max_length=32, help_text="stored by the first relay")
+
+    objects: models.Manager[OutboxIdentity] = models.Manager()
+
+
 class FeedPosition(models.Model):
     """The time from which a task's refused and canceled entries cause `on_failure` (`worker/failures.py`)."""
 

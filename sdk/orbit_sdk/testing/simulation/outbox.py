@@ -23,7 +23,7 @@ from orbit_sdk.testing.simulation.submissions import Refused
 Json = dict[str, Any]
 _MEMBERS = {
     *("kind", "key", "position", "written_at", "task", "traceparent", "from_acceptance", "cancel", "task_id"),
-    *("name", "payload", "reference", "deleted", "times", "own_options", *CancelRequest._fields),
+    *("name", "payload", "reference", "deleted", "times", "own_options", "is_followed", *CancelRequest._fields),
 }
 _TASK_MEMBERS = {"queue_id", *(field.name for field in fields(SubmitTask))}
 
@@ -105,6 +105,7 @@ class OutboxRows:
             datetime.fromtimestamp(0, UTC) + timedelta(microseconds=position.written_at),
             from_acceptance=row.get("from_acceptance", False),
             position=position,
+            is_followed=row.get("is_followed", False),
             is_tombstone="cancel" in row,
         )
         return Answer(Status.DONE, receipt["task_id"])

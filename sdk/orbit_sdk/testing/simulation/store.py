@@ -32,7 +32,9 @@ from orbit_sdk.testing.simulation.rows import QueueRow, TaskRow, as_json, erase_
 from orbit_sdk.testing.simulation.submissions import (
     Refused,
     call_digest_of,
+    debounce_group_of,
     digest_of,
+    hold_for_successor,
     invalid,
     new_task,
     read_submission,
@@ -95,6 +97,7 @@ class Store:
         self.watched_handlers: set[str] = set()  # those with an `on_failure` task
         self.on_settled_handlers: set[str] = set()
         self.endings: dict[str, dict[str, dict[str, Any]]] = {kind: {} for kind in EndingKind}  # by ID, until handled
+        self._latest_calls: dict[object, TaskRow] = {}  # by debounce group: the only task that can be replayed
         self.clock_offset = timedelta(0)
         self._advances: list[tuple[datetime, timedelta]] = []  # the real time and the length of each `advance`
 
@@ -161,12 +164,14 @@ class Store:
         place: int = 0,
         parent_id: str | None = None,
         position: Position | None = None,
+        is_followed: bool = False,
         is_tombstone: bool = False,
     ) -> dict[str, Any]:
         """Accept a task, once for each operation and idempotency key, and return its receipt.
 
         `enqueued_at` is when the call entered an outbox, and `position` is its order there. A delay and a deadline
-        count from `enqueued_at`, or with `from_acceptance` from now.
+        count from `enqueued_at`, or with `from_acceptance` from now. With `is_followed`, a newer debounced call is on
+        its way from there.
 
         The replay of a task that halts its sequence takes over its `place`, and neither a full queue nor a unique key
         stops it. `parent_id` is the parent of a replay's original.
@@ -203,6 +208,8 @@ class Store:
             in_outbox=in_outbox,
             default_priority=self.default_priority,
         )
+        if is_followed:
+            hold_for_successor(task, submission, in_outbox)
         check_ancestors(self.tasks, task)
 
         has_expired = task.is_past_deadline(task.created_at)
@@ -233,8 +240,18 @@ class Store:
         else:
             self.positions[task.task_id] = position or self.positions[replaced.task_id]
             self._supersede(replaced, task)
+        self._note_latest_call(task)
         self.records[operation, key] = digest_of(submission), receipt
         return receipt
+
+    def _note_latest_call(self, task: TaskRow) -> None:
+        group = debounce_group_of(task.document)
+        if group is None or task.superseded_by is not None:
+            return
+        # A call that was canceled in the outbox does not take the place of a task that may need a replay.
+        latest = self._latest_calls.get(group)
+        if task.state is not TaskState.CANCELED or latest is None or latest.state is TaskState.SUCCEEDED:
+            self._latest_calls[group] = task
 
     def _is_full(self, queue: QueueRow, *, parent_id: str | None) -> bool:
         unfinished = sum(task.state not in ENDS for task in self.tasks.values() if task.queue_id == queue.queue_id)
@@ -575,6 +592,8 @@ class Store:
         record = self.records.get(("task.replay", key))
         if record is None:
             _check_replayable(source)
+            if self._latest_calls.get(debounce_group_of(source.document), source) is not source:
+                raise Refused("FAILED_PRECONDITION", limits.NOT_LATEST_CALL, field="task_id")
         else:
             _digest, earlier_receipt = record
             if source.erased_at is not None and earlier_receipt["task_id"] == source.replayed_as:
@@ -595,6 +614,10 @@ class Store:
         replay.replayed_from = source.task_id
         replay.tags = source.tags
         source.replayed_as = replay.task_id
+        if "debounce" in source.document:  # The replay has no wait, but a later call replaces it or waits for it.
+            replay.document = {**replay.document, "debounce": source.document["debounce"]}
+            self.positions[replay.task_id] = self.positions.get(source.task_id)
+            self._note_latest_call(replay)
         if with_steps:
             replay.first_task_id = source.first_task_id or source.task_id  # the task that began its work
             replay.steps = replays.inherited_steps(self.tasks, self.records, source)

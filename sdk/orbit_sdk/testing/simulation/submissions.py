@@ -13,7 +13,7 @@ from orbit_sdk.contract.declarations import between, value_faults
 from orbit_sdk.contract.decoding import Malformed, decode
 from orbit_sdk.contract.idempotency_keys import call_digest, is_call, is_derived
 from orbit_sdk.contract.limits import tags_of_child
-from orbit_sdk.contract.outbox.rows import remaining_wait_ms
+from orbit_sdk.contract.outbox.rows import followed_wait_ms, remaining_wait_ms
 from orbit_sdk.contract.task_fields import CONTINUE, Retry, TaskRequest
 from orbit_sdk.encoding.jsoncodec import Literal, canonical, encode
 from orbit_sdk.encoding.names import checked_name
@@ -161,6 +161,21 @@ def new_task(
         sequence_key=document.get("sequence_key"),
         sequence_on_failure=submission["sequence_on_failure"],
     )
+
+
+def hold_for_successor(task: TaskRow, submission: dict[str, Any], in_outbox: timedelta) -> None:
+    """Keep a new debounced task from starting before the newer call that is in its outbox has arrived."""
+    if submission["debounce"] is None:
+        return
+    now, millisecond = task.created_at, timedelta(milliseconds=1)
+    wait_ms = followed_wait_ms(
+        burst_ms=(now - in_outbox - task.debounce_started_at) // millisecond,
+        max_wait_ms=submission["debounce"]["max_wait_ms"],
+        left_ms=None if task.deadline_at is None else (task.deadline_at - now) // millisecond,
+    )
+    if wait_ms:
+        task.available_at = max(task.available_at, now + wait_ms * millisecond)
+        task.state = TaskState.SCHEDULED
 
 
 def _checked_deadline(

@@ -39,6 +39,7 @@ from tasks_app.rules.submission_request import (
     CONTINUE,
     OpenGroup,
     SubmitRequest,
+    held_until,
     resolve_times,
     semantic_fault,
     time_fault,
@@ -300,6 +301,9 @@ def _build_task(
     available_at, deadline_at = resolve_times(
         request, tx.now_us, debounce_group, enqueued_at=submission.periods_start_at
     )
+    if submission.is_followed:
+        called_at = time_of_call(tx.now_us, submission.enqueued_at)
+        available_at = max(available_at, held_until(request, tx.now_us, debounce_group, called_at, deadline_at))
     return TaskView(
         task_id=submission.recovered_id or new_task_id(submission, tx.now_us),
         queue_id=request.queue_id,

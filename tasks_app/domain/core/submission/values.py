@@ -45,6 +45,8 @@ class Submission:
     traceparent: str | None = None
     enqueued_at: int | None = None  # when it was written to an outbox; its delay and deadline count from then
     position: Position | None = None  # in that outbox; it decides between debounced calls
+    former_outbox: str | None = None  # the ID that outbox had before
+    is_followed: bool = False  # That outbox has a newer call of its debounce group, for which its task is held.
     canceled_by: StandingCancel | None = None  # for a tombstone: the cancel that was made while it was in the outbox
     # With these hooks, a replay marks its original and a schedule records its run in the same transaction. They do not
     # run for a duplicate. `before_insert` runs during admission, and refuses the submission if it raises.
@@ -67,6 +69,10 @@ class Submission:
         A replay that resumes a sequence must be, because the tasks that wait behind it may be what fills the queue.
         """
         return self.recovered_id is not None or self.resumes_sequence or self.uses_sequence_room
+
+    def precedes(self, other: Position | None) -> bool:
+        """Whether it was written to the same outbox before the call at that position."""
+        return self.position is not None and self.position.precedes(other, former_outbox=self.former_outbox)
 
     @property
     def periods_start_at(self) -> int | None:

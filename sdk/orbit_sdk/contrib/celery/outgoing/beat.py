@@ -37,7 +37,7 @@ def _tick_when_available(tick: Callable[[], object]) -> object:
         return tick()
 
 
-def retrying(write: Callable[[], None], repeat: Callable[[], None]) -> None:
+def retrying[T](write: Callable[[], T], repeat: Callable[[], T]) -> T:
     """Call `write`, and try again if the connection is lost. During a tick of beat, also wait out an outage.
 
     A try that raised may still have committed, so further tries call `repeat`, which must store the message only if it

@@ -57,7 +57,7 @@ class Outgoing:
 
     @property
     def due_at(self) -> float:
-        return time.time() if self.task.available_at is None else self.task.available_at.timestamp()
+        return statements.FromNow() if self.task.available_at is None else self.task.available_at.timestamp()
 
     @cached_property
     def fits_payload(self) -> bool:
@@ -221,10 +221,10 @@ def _delivery_for(outgoing: Outgoing) -> Delivery:
         id_digest=reference_of(outgoing.message.id),
         queue=outgoing.task.queue,
         message=json.dumps(outgoing.task.payload) if outgoing.needs_copy else None,
-        origin_at=time.time() if previous is None else previous.origin_at,
+        origin_at=statements.FromNow() if previous is None else previous.origin_at,
         tenant=tenant,
         starts_at=outgoing.due_at,
-        check_at=time.time() + (0 if may_join else FIRST_CHECK_SECONDS),
+        check_at=statements.FromNow(0.0 if may_join else FIRST_CHECK_SECONDS),
         is_urgent=may_join,  # The synchronizer checks urgent deliveries first.
     )
 

@@ -23,7 +23,7 @@ from orbit_sdk.contrib.celery.project import this_worker
 from orbit_sdk.contrib.celery.storage import stages, statements
 from orbit_sdk.contrib.celery.storage.stages import Stage, Transition, stage_of
 from orbit_sdk.contrib.celery.storage.statements import read_committed
-from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.contrib.django.outbox import clock, entries
 from orbit_sdk.contrib.django.worker.atomic.databases import has_table
 from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.states import TaskState
@@ -108,8 +108,8 @@ def link(delivery: Delivery, task_id: str) -> bool:
     return _make_transition(Transition.LINK, delivery, {"task_id": task_id})
 
 
-def purge(locked: list[Delivery]) -> list[Delivery]:
-    return _update_allowed(Transition.PURGE, locked, stages.purged_mark(time.time()))
+def purge(locked: list[Delivery], purged_at: float | None = None) -> list[Delivery]:
+    return _update_allowed(Transition.PURGE, locked, stages.purged_mark(purged_at or time.time()))
 
 
 def leave_queue(locked: list[Delivery]) -> None:
@@ -244,4 +244,4 @@ def queue_length(queue: str) -> int:
     """Count the due tasks that have not started, including those in the outbox."""
     if not has_table(entries.database(), Delivery._meta.db_table):
         return 0  # A project's system check may ask before the first `migrate`.
-    return waiting().filter(queue=queue, starts_at__lte=time.time()).count()
+    return waiting().filter(queue=queue, starts_at__lte=clock.now_seconds(entries.database())).count()

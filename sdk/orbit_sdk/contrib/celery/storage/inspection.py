@@ -5,7 +5,6 @@ Celery calls a running task *active*, a due one *reserved*, and one that is due 
 
 import json
 import logging
-import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -25,7 +24,7 @@ from orbit_sdk.contrib.celery.project import all_tasks, celery_app, find_task, o
 from orbit_sdk.contrib.celery.storage import deliveries
 from orbit_sdk.contrib.celery.tenants import visible
 from orbit_sdk.contrib.django.models import OutboxEntry
-from orbit_sdk.contrib.django.outbox import controls, entries
+from orbit_sdk.contrib.django.outbox import clock, controls, entries
 from orbit_sdk.contrib.django.sharing.heartbeat_files import HeartbeatFile
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.encoding.names import reference_of
@@ -43,6 +42,7 @@ class Node:
     """The live workers that share a node name, with their descriptions combined."""
 
     name: str
+    inspected_at: float  # by the database's clock
     workers: list[str] = field(default_factory=list)  # their names, each `<node>:<pid>`
     queues: set[str] = field(default_factory=set)
     tasks: set[str] = field(default_factory=set)
@@ -61,21 +61,23 @@ class Call:
     is_sensitive: bool
 
 
-def nodes() -> list[Node]:
+def nodes(now: float | None = None) -> list[Node]:
     node_by_name: dict[str, Node] = {}
-    for worker in Worker.objects.filter(seen_at__gt=time.time() - SILENCE_SECONDS_MAX).order_by("name"):
+    # A web process can inspect the workers, and its clock may be off.
+    now = now or clock.now_seconds(entries.database())
+    for worker in Worker.objects.filter(seen_at__gt=now - SILENCE_SECONDS_MAX).order_by("name"):
         # On SQLite the heartbeats go to a file, so a recent row does not prove that the worker is alive.
         if heartbeat_file_of(worker.name).has_stopped(SILENCE_SECONDS_MAX):
             continue
         name = worker.name.rpartition(":")[0]
         description = json.loads(worker.description)
-        node = node_by_name.setdefault(name, Node(name))
+        node = node_by_name.setdefault(name, Node(name, now))
         node.workers.append(worker.name)
         node.queues.update(description["queues"])
         node.tasks.update(description["tasks"])
         node.concurrency += description["concurrency"]
         node.processes += description["processes"]
-        node.uptime = max(node.uptime, round(time.time() - description["started_at"]))
+        node.uptime = max(node.uptime, round(now - description["started_at"]))
         node.in_hooks.update(description["in_hooks"])
     return list(node_by_name.values())
 
@@ -117,7 +119,7 @@ def _waiting(node: Node) -> QuerySet[Delivery]:
 
     A queue's tasks are listed only for the first of its nodes by name, so that each task appears once.
     """
-    earlier_nodes = [other for other in nodes() if other.name < node.name]
+    earlier_nodes = [other for other in nodes(node.inspected_at) if other.name < node.name]
     queues = node.queues.difference(*(other.queues for other in earlier_nodes))
     return visible(deliveries.waiting()).filter(queue__in=queues).order_by("starts_at")
 
@@ -130,7 +132,7 @@ def _reserved(node: Node, arguments: dict[str, Any]) -> list[dict[str, Any]]:
     """Describe as many due tasks as Celery's worker would prefetch."""
     prefetch_count = node.concurrency * int(celery_app().conf.worker_prefetch_multiplier)
     # In Celery, a prefetch count of 0 means no limit.
-    due = _waiting(node).filter(starts_at__lte=time.time())[: prefetch_count or None]
+    due = _waiting(node).filter(starts_at__lte=node.inspected_at)[: prefetch_count or None]
     return [_describe(call, node, arguments) for call in calls(due)]
 
 
@@ -141,7 +143,7 @@ def _scheduled(node: Node, arguments: dict[str, Any]) -> list[dict[str, Any]]:
             "priority": _TIMER_PRIORITY,
             "request": _describe(call, node, arguments),
         }
-        for call in calls(_waiting(node).filter(starts_at__gt=time.time()))
+        for call in calls(_waiting(node).filter(starts_at__gt=node.inspected_at))
     ]
 
 
@@ -159,7 +161,7 @@ def _query_task(node: Node, arguments: dict[str, Any]) -> dict[str, list[object]
 def _listed_as(delivery: Delivery, node: Node) -> str:
     if delivery.state == DeliveryState.RUNNING or delivery.reference in node.in_hooks:
         return "active"
-    return "scheduled" if delivery.starts_at > time.time() else "reserved"
+    return "scheduled" if delivery.starts_at > node.inspected_at else "reserved"
 
 
 def _describe(call: Call, node: Node, arguments: dict[str, Any]) -> dict[str, Any]:

@@ -17,7 +17,6 @@ from celery import Celery, states
 from celery.backends.base import DisabledBackend
 from django.db import connections, transaction
 from django.db.models import Min, Q, QuerySet
-from django.utils import timezone
 from kombu.utils import json as kombu_json
 
 from orbit_sdk.contract.outbox import tree_cancels
@@ -28,7 +27,7 @@ from orbit_sdk.contrib.celery.project import orbit_backend
 from orbit_sdk.contrib.celery.storage import deliveries, inspection, stages, statements
 from orbit_sdk.contrib.celery.storage.statements import read_committed
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxState
-from orbit_sdk.contrib.django.outbox import controls, entries
+from orbit_sdk.contrib.django.outbox import clock, controls, entries
 from orbit_sdk.contrib.django.sharing.destinations import destination_of
 from orbit_sdk.encoding.names import reference_of
 
@@ -76,7 +75,7 @@ def _revoke_part(app: Celery, celery_ids: Collection[str], signal: int, alias: s
 
 def _record(digests: Collection[str], signal: int) -> None:
     """Insert or renew a `Revocation` for each ID's or stamp's digest. A `signal` of 0 keeps a recent signal."""
-    now, features = time.time(), connections[entries.database()].features
+    now, features = clock.now_seconds(entries.database()), connections[entries.database()].features
     tenant = tenants.current_scope().tenant
     # This maps each row's primary key to its `subject`. Without a tenant, the key is the digest, and there is no
     # subject. With one, the key includes the tenant, and the digest becomes the subject.
@@ -141,17 +140,17 @@ def _digests_of(stamps: Mapping[str, Any]) -> set[str]:
 def purge(queue: str) -> int:
     # This is the order in which workers take them.
     waiting = tenants.visible(deliveries.waiting()).filter(queue=queue).order_by("starts_at")
-    due_by = math.inf
+    now, due_by = clock.now_seconds(entries.database()), math.inf
     # With a broker, a running worker fetches the tasks with an ETA early, so a purge does not reach them. To match
     # that, only due tasks are purged while a worker serves the queue.
-    if any(queue in node.queues for node in inspection.nodes()):
-        due_by = time.time()
+    if any(queue in node.queues for node in inspection.nodes(now)):
+        due_by = now
         waiting = waiting.filter(starts_at__lte=due_by)
 
     def purge_locked(locked: list[Delivery]) -> list[Delivery]:
         joined_references = _joined_started_tasks(locked)
         due = [delivery for delivery in locked if delivery.starts_at <= due_by]
-        purged = deliveries.purge([delivery for delivery in due if delivery.reference not in joined_references])
+        purged = deliveries.purge([delivery for delivery in due if delivery.reference not in joined_references], now)
         _cancel(purged, "purged")
         return purged
 
@@ -182,7 +181,7 @@ def _cancel(unfinished: list[Delivery], reason: str) -> None:
         # An unsent entry may never become a task, and then causes no ending that the synchronizer would notice. So its
         # delivery is checked at once, or for many entries later, so that the relay can deal with them first.
         unsent = [reference for reference, entry in entry_by_target.items() if entry.state != OutboxState.SENT]
-        check_at = 0.0 if len(unsent) < BATCH_MIN else time.time() + RELAY_SECONDS
+        check_at = 0.0 if len(unsent) < BATCH_MIN else clock.now_seconds(entries.database()) + RELAY_SECONDS
         statements.change_many(unsent, partial(statements.update_many, is_urgent=True, check_at=check_at))
         entry_or_none = {target: entry_by_target.get(target) for target in part}
         controls.store_cancels(entry_or_none, payload, destination_of(orbit_backend().alias))
@@ -200,7 +199,8 @@ def _target_of(delivery: Delivery, entry: controls.EntryState | None) -> str:
 def is_relay_behind() -> bool:
     """Whether more commands are due than fit into one request."""
     own = OutboxCommand.objects.using(entries.database()).filter(destination=destination_of(orbit_backend().alias))
-    return own.filter(state=OutboxState.PENDING, next_attempt_at__lte=timezone.now())[CANCELS_MAX:].exists()
+    due = own.filter(state=OutboxState.PENDING, next_attempt_at__lte=clock.now_expression(own.db))
+    return due[CANCELS_MAX:].exists()
 
 
 def revoked_at(delivery: Delivery, stamps: Mapping[str, Any]) -> float | None:

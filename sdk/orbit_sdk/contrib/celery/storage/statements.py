@@ -7,15 +7,16 @@ could deadlock with them. So it works in *parts*, each in its own transaction. T
 nobody has locked. Each remaining row is then a part by itself, so the change holds no other row while it waits.
 """
 
+import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, Self
 
 from django.db import connections, models, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from orbit_sdk.contrib.celery.models import Delivery, Revocation
-from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.contrib.django.outbox import clock, entries
 from orbit_sdk.contrib.django.outbox.batches import Statement
 
 _TABLE = Delivery._meta.db_table
@@ -26,16 +27,34 @@ _COLUMNS = ", ".join(f"{_TABLE}.{name}" for name in _NAMES)
 Action = Callable[[list[Delivery]], list[Delivery]]
 
 
+class FromNow(float):
+    """A time some seconds from now. `insert` counts them from the database's clock, and other code from this one's."""
+
+    seconds: float
+
+    def __new__(cls, seconds: float = 0.0) -> Self:
+        moment = super().__new__(cls, time.time() + seconds)
+        moment.seconds = seconds
+        return moment
+
+
 def insert(deliveries: Sequence[Delivery]) -> None:
     _execute(*insert_statement(deliveries))
 
 
 def insert_statement(deliveries: Sequence[Delivery]) -> Statement:
     columns = ", ".join(map(connections[entries.database()].ops.quote_name, _NAMES))
-    row = f"({', '.join(['%s'] * len(_NAMES))})"
-    rows = ", ".join([row] * len(deliveries))
-    values = [_plain(getattr(delivery, name)) for delivery in deliveries for name in _NAMES]
-    return Statement(f"INSERT INTO {_TABLE} ({columns}) VALUES {rows}", values)
+    now_us_sql = clock.now_us_sql(entries.database())
+    rows, values = [], []
+    for delivery in deliveries:
+        markers = []
+        for name in _NAMES:
+            value = getattr(delivery, name)
+            is_relative = now_us_sql is not None and isinstance(value, FromNow)
+            markers.append(f"{now_us_sql} / 1e6 + %s" if is_relative else "%s")
+            values.append(value.seconds if is_relative else _plain(value))
+        rows.append(f"({', '.join(markers)})")
+    return Statement(f"INSERT INTO {_TABLE} ({columns}) VALUES {', '.join(rows)}", values)
 
 
 def exists(reference: str) -> bool:
@@ -98,6 +117,8 @@ def _values(*groups: Mapping[str, object]) -> list[Any]:
 
 
 def _plain(value: object) -> Any:
+    if isinstance(value, FromNow):  # A driver may not know the subclass.
+        return float(value)
     return value.value if isinstance(value, models.Choices) else value
 
 

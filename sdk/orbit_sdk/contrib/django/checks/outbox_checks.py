@@ -12,9 +12,9 @@ from django.conf import settings
 from django.core.checks import CheckMessage, Warning
 from django.db import connections, router
 from django.db.models import Count
-from django.utils import timezone
 
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.outbox import clock
 from orbit_sdk.contrib.django.sharing.destinations import DEVELOPMENT, MAIN, alias_in, destination_of, orbit_backends
 
 UNREAD_MINUTES = 10
@@ -103,7 +103,7 @@ def _has_outbox(alias: str) -> bool:
 
 
 def _check_unread_entries(alias: str) -> Iterator[CheckMessage]:
-    due_before = timezone.now() - timedelta(minutes=UNREAD_MINUTES)
+    due_before = clock.now(alias) - timedelta(minutes=UNREAD_MINUTES)
     unread = OutboxEntry.objects.using(alias).filter(
         state=OutboxState.PENDING, attempts=0, next_attempt_at__lt=due_before
     )

@@ -14,11 +14,12 @@ from itertools import batched
 from typing import Any, NamedTuple
 
 from django.db import IntegrityError, connections, transaction
-from django.utils import timezone
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from orbit_sdk.contract.limits import KIB, PAYLOAD_BYTES_MAX
 from orbit_sdk.contract.outbox.sequences import sequence_key_in
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.outbox import clock
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.indexes import (
     NO_KEYS,
@@ -42,11 +43,10 @@ STATEMENT_BYTES = 450 * KIB  # Escaping can double it, and it then still fits a 
 KEYS_PER_QUERY = 900  # Old SQLite takes at most 999 parameters.
 _ROW_BYTES = 520  # more than a row needs besides its request
 _COLUMNS = (
-    *("key", "key_digest", "request", "priority", "destination", "next_attempt_at", "created_at", "updated_at"),
-    *("fairness_hash", "burst"),
-    *("traceparent", "state", "attempts", "task_id", "error_code", "error_message"),
+    *("key", "key_digest", "request", "priority", "destination", "fairness_hash", "burst", "traceparent"),
+    *("next_attempt_at", "created_at", "updated_at"),
+    *("state", "attempts", "task_id", "error_code", "error_message"),
 )
-_ROW = f"(%s, %s, %s, %s, %s, %s, %s, %s, %s, %s, %s, '{OutboxState.PENDING.value}', 0, '', '', '')"
 
 
 class NewEntry(NamedTuple):
@@ -101,7 +101,8 @@ def add_many(
     backend: str | None = None,
 ) -> Written:
     """Write the entries. If a key is taken by a call that matches no form of the new one, raise OutboxConflict."""
-    alias, destination, now = outbox.database(), destination_of(backend), timezone.now()
+    alias, destination = outbox.database(), destination_of(backend)
+    now = clock.now(alias)
     with transaction.atomic(using=alias):
         existing_by_key = _stored([entry.key for entry in entries if not entry.is_new], alias)
         first_with_key: dict[str, NewEntry] = {}
@@ -149,12 +150,11 @@ def add_new(
             return add_new(key, task, backend=backend)
     if has_related_rows:  # Rows in other tables need the entry's ID, which the plain INSERT does not return.
         return outbox.add(key, task, is_new=True, backend=backend).created_at
-    destination, now = destination_of(backend), timezone.now()
-    entry = new_entry(key, task)
+    destination, entry = destination_of(backend), new_entry(key, task)
     with transaction.mark_for_rollback_on_error(alias):  # as `Model.save()` does
-        _insert([entry], alias, destination, now, together_with)
+        created_at = _insert_one(entry, alias, destination, together_with)
     wake_relay_on_commit(alias, destination)
-    return now
+    return created_at
 
 
 def _require_same_call(
@@ -235,38 +235,55 @@ def _number_in_order_of_calls(debounced: Sequence[NewEntry], alias: str) -> None
     OutboxEntry.objects.using(alias).bulk_update(stored.values(), ["position"], batch_size=ROWS_PER_STATEMENT)
 
 
-def _insert(
-    entries: Sequence[NewEntry], alias: str, destination: str, now: datetime, together_with: Statement | None = None
-) -> None:
+def _insert_one(entry: NewEntry, alias: str, destination: str, together_with: Statement | None) -> datetime:
+    """Insert the entry and return its time. Where it can, the INSERT reads the clock, which saves a round trip."""
+    connection, now_sql = connections[alias], clock.now_sql(alias)
+    values = _values(entry, destination, current_traceparent())
+    prefix = Statement("", [])
+    if together_with is not None:
+        prefix = Statement(f"WITH other AS ({together_with.sql}) ", together_with.values)
+    insert = prefix.sql + _insert_into(connection)
+    with connection.cursor() as cursor:
+        if now_sql is None or not connection.features.can_return_columns_from_insert:
+            now = clock.now(alias)
+            times = [connection.ops.adapt_datetimefield_value(now)] * 3
+            cursor.execute(insert + _row("%s"), [*prefix.values, *values, *times])
+            return now
+        cursor.execute(f"{insert}{_row(now_sql)} RETURNING created_at", [*prefix.values, *values])
+        created_at: datetime = cursor.fetchone()[0]
+    return created_at if created_at.tzinfo else created_at.replace(tzinfo=connection.timezone)
+
+
+def _insert(entries: Sequence[NewEntry], alias: str, destination: str, now: datetime) -> None:
     connection = connections[alias]
-    moment = connection.ops.adapt_datetimefield_value(now)
-    traceparent = current_traceparent()
-    table, columns = OutboxEntry._meta.db_table, ", ".join(map(connection.ops.quote_name, _COLUMNS))
-    statement = f"INSERT INTO {connection.ops.quote_name(table)} ({columns}) VALUES "
+    adapt = connection.ops.adapt_datetimefield_value
+    moment, traceparent = adapt(now), current_traceparent()
+    statement, row_sql = _insert_into(connection), _row("%s")
     with connection.cursor() as cursor:
         for part in _statement_parts(entries):
-            rows = [
-                (
-                    entry.key,
-                    outbox.digest_of(entry.key),
-                    entry.request,
-                    entry.priority,
-                    destination,
-                    moment if entry.due_at is None else connection.ops.adapt_datetimefield_value(entry.due_at),
-                    moment,
-                    moment,
-                    *entry.keys,
-                    traceparent,
-                )
-                for entry in part
-            ]
-            if together_with is not None:
-                [row] = rows
-                cursor.execute(f"WITH other AS ({together_with.sql}) {statement}{_ROW}", [*together_with.values, *row])
-            elif connection.vendor in ("mysql", "postgresql") or len(rows) == 1:
-                cursor.execute(statement + ", ".join([_ROW] * len(rows)), [value for row in rows for value in row])
+            rows = []
+            for entry in part:
+                due_at = moment if entry.due_at is None else adapt(entry.due_at)
+                rows.append((*_values(entry, destination, traceparent), due_at, moment, moment))
+            if connection.vendor in ("mysql", "postgresql") or len(rows) == 1:
+                cursor.execute(statement + ", ".join([row_sql] * len(rows)), [value for row in rows for value in row])
             else:  # SQLite limits the parameters of a statement, and repeats a prepared one quickly.
-                cursor.executemany(statement + _ROW, rows)
+                cursor.executemany(statement + row_sql, rows)
+
+
+def _insert_into(connection: BaseDatabaseWrapper) -> str:
+    quote = connection.ops.quote_name
+    return f"INSERT INTO {quote(OutboxEntry._meta.db_table)} ({', '.join(map(quote, _COLUMNS))}) VALUES "
+
+
+def _row(time_sql: str) -> str:
+    """Return the SQL of one row. It takes `_values`, and has `time_sql` for each of the three times."""
+    times = ", ".join([time_sql] * 3)
+    return f"(%s, %s, %s, %s, %s, %s, %s, %s, {times}, '{OutboxState.PENDING.value}', 0, '', '', '')"
+
+
+def _values(entry: NewEntry, destination: str, traceparent: str | None) -> tuple[Any, ...]:
+    return entry.key, outbox.digest_of(entry.key), entry.request, entry.priority, destination, *entry.keys, traceparent
 
 
 def _statement_parts(entries: Sequence[NewEntry]) -> Iterator[list[NewEntry]]:
@@ -334,7 +351,8 @@ def store_schedule_change(name: str, change: ScheduleChange, *, backend: str | N
     `name` is the schedule's own name, while `change.name` also includes its task's. Changes are grouped by `name`, so
     that they stay in order if the task is renamed.
     """
-    alias, destination, now = outbox.database(), destination_of(backend), timezone.now()
+    alias, destination = outbox.database(), destination_of(backend)
+    now = clock.now(alias)
     request = None if change.task is None else outbox.encode_request(change.task)
     # The command concerns no task, so its reference is a digest that groups the changes of one schedule.
     reference = outbox.reference_of(f"schedule\0{name}")

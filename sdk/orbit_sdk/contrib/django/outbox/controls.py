@@ -11,14 +11,13 @@ from typing import Any, NamedTuple
 from django.db import connections, transaction
 from django.db.models import QuerySet
 from django.dispatch import Signal
-from django.utils import timezone
 
 from orbit_sdk.client.restarts import without_retries
 from orbit_sdk.contract.outbox import tree_cancels
 from orbit_sdk.contract.outbox.rows import CANCEL_REFUSED, Answer
 from orbit_sdk.contract.outbox.statements import COMMAND_TABLE, ENTRY_TABLE, by_index, id_list
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
-from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.contrib.django.outbox import clock, entries
 from orbit_sdk.contrib.django.outbox.wakeups import due_time_of_command, wake_relay_on_commit
 from orbit_sdk.contrib.django.sharing.destinations import MAIN
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode_text
@@ -116,7 +115,7 @@ class OutboxControl:
             # On MySQL, the entry may be newer than this transaction's snapshot. An UPDATE still finds such a row, and
             # makes it visible to the next read.
             unsent = entries.with_reference(self._reference).exclude(state=OutboxState.SENT)
-            if unsent.update(updated_at=timezone.now()):
+            if unsent.update(updated_at=clock.now_expression(self._alias)):
                 by_reference = find_entries([self._reference])
         return by_reference.get(self._reference)
 
@@ -135,7 +134,7 @@ class OutboxControl:
 
     def _store(self, entry: OutboxEntry | EntryState | None, *, delivers: bool, **fields: str) -> OutboxCommand:
         """`delivers` means that this process is about to deliver the command."""
-        now = timezone.now()
+        now = clock.now(self._alias)
         return OutboxCommand.objects.using(self._alias).create(
             reference=self._reference,
             entry_id=None if entry is None else entry.pk,
@@ -238,7 +237,7 @@ def store_cancels(tasks: Mapping[str, EntryState | None], payload: tree_cancels.
     """
     if not tasks:
         return
-    connection, created_at = connections[entries.database()], timezone.now()
+    connection, created_at = connections[entries.database()], clock.now(entries.database())
     now = connection.ops.adapt_datetimefield_value(created_at)
     # An entry that Orbit refused is canceled too, or an operator could send it again.
     unsent_ids = [entry.pk for entry in tasks.values() if entry and entry.state != OutboxState.SENT]

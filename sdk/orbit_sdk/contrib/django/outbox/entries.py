@@ -14,8 +14,8 @@ from datetime import datetime
 from typing import Any
 
 from django.db import DatabaseError, IntegrityError, connections, router, transaction
-from django.db.models import QuerySet
-from django.utils import timezone
+from django.db.models import BigIntegerField, Exists, Expression, OuterRef, QuerySet
+from django.db.models.functions import Coalesce
 
 from orbit_sdk.client.repeating import poll_pauses
 from orbit_sdk.contract import limits
@@ -28,6 +28,7 @@ from orbit_sdk.contract.outbox.statements import escaped, is_character_error
 from orbit_sdk.contract.outbox.table import BEFORE_ALL_KEYS
 from orbit_sdk.contrib.django.defining.submissions import possible_levels
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.outbox import clock
 from orbit_sdk.contrib.django.outbox.indexes import NO_KEYS, EntryKeys, add_related_rows, keys_of, needs_related_rows
 from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
 from orbit_sdk.contrib.django.sharing.destinations import MAIN, alias_in, destination_of, main_policy, policy_of
@@ -106,7 +107,7 @@ def get_or_add(
     alias = using or database()
     request = encode_request(task)
     destination = destination_of(backend)
-    entry = new_entry(key, request, sending_priority(task), destination, timezone.now(), keys_of(task))
+    entry = new_entry(key, request, sending_priority(task), destination, clock.now_expression(alias), keys_of(task))
     has_related_rows = needs_related_rows(task)
     with transaction.atomic(using=alias) if has_related_rows else nullcontext():
         if is_new:
@@ -124,7 +125,7 @@ def get_or_add(
 
 
 def new_entry(
-    key: str, request: str, priority: int, destination: str, now: datetime, keys: EntryKeys = NO_KEYS
+    key: str, request: str, priority: int, destination: str, now: datetime | Expression, keys: EntryKeys = NO_KEYS
 ) -> OutboxEntry:
     return OutboxEntry(
         key=key,
@@ -376,23 +377,35 @@ def reporting_whole_timeout(timeout: float | None) -> Iterator[None]:
 
 
 def retry(entry: OutboxEntry) -> bool:
-    """Requeue a refused entry with the same key and content, unless it was canceled. Return whether it was requeued.
+    """Requeue a refused entry with the same key and content. Return whether it was requeued.
 
-    Use this after you fix the cause, for example by creating a queue or granting a permission.
+    Use this after you fix the cause, for example by creating a queue or granting a permission. An entry is not requeued
+    if it was canceled, or if a later call with its debounce key has been sent.
     """
     # The query uses the database that the entry came from, because another may have an entry with the same ID.
     return retry_all(OutboxEntry.objects.using(entry._state.db).filter(pk=entry.pk), entry.destination) == 1
 
 
 def retry_all(entries: QuerySet[OutboxEntry], destination: str = MAIN) -> int:
-    now = timezone.now()
     refused = resendable(entries)
+    # The IDs are read first, because MySQL cannot update a table that a subquery reads.
+    refused = refused.exclude(pk__in=list(outdated(refused).values_list("pk", flat=True)))
+    now = clock.now_expression(refused.db)
     count = refused.update(
         state=OutboxState.PENDING, attempts=0, next_attempt_at=now, updated_at=now, is_refusal_reported=None
     )
     if count:
         wake_relay_on_commit(refused.db, destination)
     return count
+
+
+def outdated(entries: QuerySet[OutboxEntry]) -> QuerySet[OutboxEntry]:
+    """Return the debounced entries whose key has had a later call, over whose work they would write."""
+    number = Coalesce("position", "id", output_field=BigIntegerField())
+    of_group = OutboxEntry.objects.filter(burst=OuterRef("burst"), destination=OuterRef("destination"))
+    later = of_group.alias(number=number).filter(number__gt=OuterRef("number"))
+    is_outdated = Exists(later.filter(state=OutboxState.SENT, canceled_at=None))
+    return entries.alias(number=number).filter(is_outdated, burst__isnull=False)
 
 
 def encode_request(task: SubmitTask) -> str:

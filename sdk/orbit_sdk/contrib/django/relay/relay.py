@@ -18,12 +18,12 @@ from datetime import datetime, timedelta
 
 from django.db import Error as DatabaseError
 from django.db import ProgrammingError, close_old_connections, connections
-from django.utils import timezone
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contract.barriers import OutboxBarriers
 from orbit_sdk.contract.limits import BATCH_ITEMS_MAX
 from orbit_sdk.contract.outbox import statements
+from orbit_sdk.contract.outbox.clock import process_now_us
 from orbit_sdk.contract.outbox.erasures import erase_ended
 from orbit_sdk.contract.outbox.pruning import PRUNE_ENTRIES, Pruner
 from orbit_sdk.contract.outbox.relay import RoundResult as RoundResult
@@ -31,6 +31,7 @@ from orbit_sdk.contract.outbox.relay import Rounds
 from orbit_sdk.contract.outbox.table import OutboxTable
 from orbit_sdk.contract.outbox.wakeups import BATCHING_SECONDS, Listener
 from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.contrib.django.outbox import clock
 from orbit_sdk.contrib.django.outbox.entries import database, retry_all
 from orbit_sdk.contrib.django.relay.listening import Announcements, Pacer
 from orbit_sdk.contrib.django.relay.remote import RemoteOrbit
@@ -56,9 +57,12 @@ STANDBY_SECONDS = 0.5  # how often a standby tries to take the lease
 
 class ProjectTable(OutboxTable):
     def __init__(self, using: str, destination: str) -> None:
-        super().__init__(lambda: connections[using], destination, lambda: timezone.now())
+        super().__init__(lambda: connections[using], destination)
         self._using = using
         self._refresh_at = 0.0
+
+    def now_us(self) -> int:
+        return process_now_us() if clock.now_us_sql(self._using) is None else super().now_us()
 
     def refresh_bookmark(self) -> None:
         if time.monotonic() < self._refresh_at or self.connection.vendor != "postgresql":
@@ -260,6 +264,10 @@ class Relay:
         if self._orbit.rejection is not None:
             raise self._orbit.rejection
         return result
+
+    def now(self) -> datetime:
+        """Return the time by the clock of the outbox's database."""
+        return self._table.now()
 
     def prune_sent(self, before: datetime, *, limit: int = PRUNE_ENTRIES) -> int:
         """Delete up to `limit` entries that were sent before a moment, and return how many."""

@@ -15,7 +15,17 @@ from orbit_sdk.client.queue_names import look_up_again
 from orbit_sdk.contract.outbox import rows
 from orbit_sdk.contract.outbox.orbit import Orbit
 from orbit_sdk.contract.outbox.pruning import Release
-from orbit_sdk.contract.outbox.rows import BODY_BYTES_MAX, PATH, Answer, Row, Status, Unsendable, body_of, queue_of
+from orbit_sdk.contract.outbox.rows import (
+    BODY_BYTES_MAX,
+    PATH,
+    Answer,
+    Row,
+    Sender,
+    Status,
+    Unsendable,
+    body_of,
+    queue_of,
+)
 from orbit_sdk.contrib.django.defining.submissions import find_same_call
 from orbit_sdk.contrib.django.outbox.entries import decode_request, describe
 from orbit_sdk.contrib.django.sharing.pooling import release_pooled_connections
@@ -52,10 +62,10 @@ class RemoteOrbit(Orbit):
         self.rejection: OrbitError | None = None  # why Orbit has refused a whole request, as for a wrong credential
         self._probe_was_answered: bool | None = None
 
-    def _request(self, outbox: str, rows: Sequence[Row]) -> list[Answer]:
+    def _request(self, sender: Sender, rows: Sequence[Row]) -> list[Answer]:
         release_pooled_connections()
         try:
-            answers = _post_rows(self._client, outbox, rows)
+            answers = _post_rows(self._client, sender, rows)
         except OrbitError as error:
             if _is_caused_by_row(error):
                 raise Unsendable(*describe(error)) from error
@@ -149,8 +159,8 @@ class _Answer:
 
 
 @looks_up_queues
-def _post_rows(client: OrbitClient, outbox: str, rows: Sequence[Row]) -> list[Answer]:
-    body = body_of(outbox, rows, lambda queue: client.credentials.queue_id(queue, place="task.queue"))
+def _post_rows(client: OrbitClient, sender: Sender, rows: Sequence[Row]) -> list[Answer]:
+    body = body_of(sender, rows, lambda queue: client.credentials.queue_id(queue, place="task.queue"))
     if len(body) > BODY_BYTES_MAX:
         raise InvalidRequest("", f"the request has {len(body)} bytes; at most {BODY_BYTES_MAX} are allowed")
 

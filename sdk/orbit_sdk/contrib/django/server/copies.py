@@ -82,6 +82,8 @@ class ProjectGuard:
         if self.is_copy():
             with transaction.atomic(using=self._using):
                 apps.get_model("orbit_outbox", "NodeAddress").objects.using(self._using).delete()
+                # The copy may have the original's name, so its first relay must draw another ID for the outbox.
+                apps.get_model("orbit_outbox", "OutboxIdentity").objects.using(self._using).delete()
                 self._rows().update(fingerprint=self._current().to_json())
 
     def _confirmation(self) -> str:

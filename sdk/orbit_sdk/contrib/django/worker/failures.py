@@ -9,8 +9,8 @@ A refused call can be canceled after it was followed up. Its entry has `is_refus
 paths from following it up again.
 
 Refused entries are never deleted, so each watched task has a *position*: a time before which its entries are ignored.
-It stays well behind the present, because an entry's time comes from its relay's clock, and its transaction can commit
-late. So this process remembers which recent entries it has handled.
+It stays well behind the present, because an entry's transaction can commit late.
+So this process remembers which recent entries it has handled.
 """
 
 import hashlib
@@ -26,8 +26,9 @@ from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contract.limits import WATCH_PERIOD
 from orbit_sdk.contrib.django.defining.payloads import read_payload
 from orbit_sdk.contrib.django.models import FeedPosition, OutboxEntry
-from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.contrib.django.outbox import clock, entries
 from orbit_sdk.contrib.django.outbox.entries import database, decode_request, refused_entries
+from orbit_sdk.contrib.django.relay.relay import ProjectTable
 from orbit_sdk.contrib.django.results.building import project_time
 from orbit_sdk.contrib.django.sharing.destinations import destination_of
 from orbit_sdk.encoding.jsoncodec import decode
@@ -148,9 +149,10 @@ class FailedEntries:
 
     def __init__(self, destination: str) -> None:
         self._destination = destination
+        self._table = ProjectTable(database(), destination)
         self._since: dict[str, datetime] = {}  # the position of each watched task
         self._seen: set[tuple[int, datetime]] = set()  # the ID and `updated_at` of each handled entry
-        self._searched_at = datetime.now(UTC)
+        self._searched_at: datetime | None = None
         self._due_at = 0.0  # when the next routine search may begin, in monotonic seconds
 
     @property
@@ -159,8 +161,9 @@ class FailedEntries:
 
     def watch(self, handlers: Collection[str]) -> None:
         """Load each new handler's position. One that has never been watched gets the current time."""
-        stored_positions, now = FeedPosition.objects.using(router.db_for_write(FeedPosition)), datetime.now(UTC)
+        stored_positions = FeedPosition.objects.using(router.db_for_write(FeedPosition))
         for handler in sorted(set(handlers) - self._since.keys()):
+            now = datetime.fromtimestamp(clock.now_seconds(database()), UTC)
             position, _ = stored_positions.get_or_create(
                 pk=self._position_id(handler), defaults={"cursor": now.isoformat()}
             )
@@ -172,7 +175,7 @@ class FailedEntries:
 
         An entry counts as handled when the caller asks for the next one, so it is yielded again after an error.
         """
-        self._searched_at, started_at = datetime.now(UTC), time.monotonic()
+        self._searched_at, started_at = self._table.now().astimezone(UTC), time.monotonic()
         since = project_time(min(self._since.values()))
         failed = refused_entries(database(), self._destination).filter(updated_at__gte=since)
         failed_now = set(failed.values_list("pk", "updated_at"))
@@ -192,6 +195,8 @@ class FailedEntries:
 
     def advance(self) -> None:
         """Move the positions forward, in large steps so that writes are rare."""
+        if self._searched_at is None:
+            return
         new_position = self._searched_at - OVERLAP
         lagging_handlers = [handler for handler, position in self._since.items() if position < new_position - OVERLAP]
         if lagging_handlers:

@@ -14,13 +14,13 @@ from typing import Any
 from django.db import Error as DatabaseError
 from django.db import close_old_connections
 from django.db.models import Exists, Max, OuterRef
-from django.utils import timezone
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import make_missing_queues, with_queue_lookup
 from orbit_sdk.contract.outbox.orbit import LONGEST_DELAY_SECONDS
 from orbit_sdk.contrib.django.defining.queue_limits import apply_limits, declared_limits, report_unlisted_limits
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.outbox import clock
 from orbit_sdk.contrib.django.outbox.entries import database
 from orbit_sdk.contrib.django.relay.relay import Relay
 from orbit_sdk.contrib.django.server import connection
@@ -272,7 +272,7 @@ class BurstOutbox:
         The first call fixes `_last_try_at`. An entry that fails again is postponed beyond that time, and no longer
         counts.
         """
-        now = timezone.now()
+        now = clock.now(self._pending.db)
         if self._last_try_at is None:
             due_soon = self._pending.filter(next_attempt_at__lte=now + POSTPONED_MAX)
             last_due_at = due_soon.aggregate(last=Max("next_attempt_at"))["last"]

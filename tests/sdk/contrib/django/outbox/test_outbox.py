@@ -243,7 +243,7 @@ def test_two_relays_make_one_task_of_an_entry(orbit: InMemoryOrbit) -> None:
     entries = first._rounds._find_work().entries
 
     second.run_once()
-    first._rounds._send(entries)
+    first._rounds._send_batch(entries)
 
     assert states() == {"k": "SENT"}
     assert len(list(orbit.list_tasks())) == 1

@@ -228,8 +228,10 @@ class OutboxChecks(unittest.TestCase):
             self.outbox.add(f"small{number}", SubmitTask("small", "h", None))
         with orbit_in_memory() as orbit:
             orbit.create_queue("small", max_unfinished=1)
+            relay = Relay(orbit)
+            relay._table.sender()  # It reads the outbox's identity only once a minute.
             with CaptureQueriesContext(connections[ALIAS]) as first:
-                Relay(orbit).run_once()
+                relay.run_once()
             states = list(self.entries.order_by("id").values_list("state", "attempts"))
             self.entries.filter(state="PENDING").delete()
             with CaptureQueriesContext(connections[ALIAS]) as second:

@@ -11,7 +11,6 @@ from typing import Any
 from django.conf import settings
 from django.core.management.base import CommandError
 from django.db import InterfaceError, OperationalError
-from django.utils import timezone
 
 from orbit_sdk.client import in_memory
 from orbit_sdk.client.blocking import OrbitClient
@@ -120,7 +119,7 @@ class Command(ServiceCommand):
             if not has_made_progress and not outcome.has_more_to_erase:
                 break
         while retention is not None and not signals:
-            deleted_count = relay.prune_sent(timezone.now() - retention)
+            deleted_count = relay.prune_sent(relay.now() - retention)
             if not deleted_count:
                 break
 

@@ -19,10 +19,9 @@ from django.db import Error as DatabaseError
 from django.db import connections, transaction
 from django.db.models import F, QuerySet, Value
 from django.db.models.signals import post_save
-from django.utils import timezone
 
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
-from orbit_sdk.contrib.django.outbox import controls
+from orbit_sdk.contrib.django.outbox import clock, controls
 from orbit_sdk.contrib.django.outbox.batches import KEYS_PER_QUERY
 from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
 from orbit_sdk.contrib.django.sharing.pooling import release_connections
@@ -128,7 +127,7 @@ class _CallbackRows:
 
     def make_due_in(self, seconds: float) -> None:
         """Redate the rows. `created_at` moves too, because delays, expiry and the order of cancels count from it."""
-        moment = timezone.now() + timedelta(seconds=seconds)
+        moment = clock.now(self._alias) + timedelta(seconds=seconds)
         # The entries of a batch can be due microseconds before `created_at`, to keep their order. Preserve that lead.
         lead = F("created_at") - F("next_attempt_at")
         for entries in self._entries():

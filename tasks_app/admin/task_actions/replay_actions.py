@@ -41,6 +41,7 @@ from tasks_app.contract.celery_calls import hides_arguments
 from tasks_app.contract.child_counts import with_continued_originals
 from tasks_app.databases.transactions import reading
 from tasks_app.domain.controls import replays
+from tasks_app.domain.merging import debounced_replays
 from tasks_app.domain.operators.rights import Operator, Right, allowed
 from tasks_app.domain.workflows.inheritance import Edits, Records, SignalCorrection
 from tasks_app.models import Child, Step, Task
@@ -66,7 +67,14 @@ class EditingReplay(AdminAction):
 
 def _is_replayable(task: Task) -> bool:
     # If `task` is a replay that Undo has canceled, its original can be replayed again. Both would do the work twice.
-    return not (task.replayed_as or task.erased_at) and task.state in REPLAYABLE and not replays.was_undone(task)
+    can_run_again = task.state in REPLAYABLE and not (task.replayed_as or task.erased_at or replays.was_undone(task))
+    return can_run_again and not debounced_replays.is_outdated(task)
+
+
+def _can_be_retried(task: Task) -> bool:
+    # A single click must not repeat a step that may have taken effect.
+    is_safe = task.retry_mode == RetryMode.SAFE and task.steps != Steps.OPEN
+    return is_dead_letter(task) and is_safe and not debounced_replays.is_outdated(task)
 
 
 @ACTIONS.add(
@@ -75,8 +83,7 @@ def _is_replayable(task: Task) -> bool:
     _("This task is marked as safe to retry. It runs again as a new task, which skips the completed steps."),
     right=Right.REPLAY,
     form=ActionForm,
-    # A single click must not repeat a step that may have taken effect.
-    applies_to=lambda task: is_dead_letter(task) and task.retry_mode == RetryMode.SAFE and task.steps != Steps.OPEN,
+    applies_to=_can_be_retried,
     is_at_once=True,
 )
 def _retry(operator: Operator, task: Task, data: FormData) -> Outcome:

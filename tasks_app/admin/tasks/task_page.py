@@ -30,9 +30,11 @@ from tasks_app.admin.tasks.task_tabs import Children
 from tasks_app.admin.tasks.timeline import Timeline, elapsed_text
 from tasks_app.contract.celery_calls import hides_arguments, shown_payload
 from tasks_app.databases.transactions import database_now_us, reading
+from tasks_app.domain.controls.replays import was_undone
 from tasks_app.domain.core.records.late_attempts import reporting_workers
 from tasks_app.domain.core.records.references import idempotency_keys
 from tasks_app.domain.inquiries.status import is_being_checked
+from tasks_app.domain.merging import debounced_replays
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.domain.queries import wait_reasons
 from tasks_app.domain.queries.tree_links import first_dead_child
@@ -41,7 +43,7 @@ from tasks_app.domain.workflows.children import count_unfinished
 from tasks_app.ids import is_id
 from tasks_app.instants import to_datetime
 from tasks_app.models import Attempt, Event, Inquiry, Plan, Step, Task
-from tasks_app.states import FINAL_STATES, EventType, Finding, InquiryKind, TaskState
+from tasks_app.states import FINAL_STATES, REPLAYABLE, EventType, Finding, InquiryKind, TaskState
 
 HINT_CHARACTERS_MAX: Final = 500
 _DOCUMENTS: Final = {"payload": _("Payload"), "result": _("Result"), "error": _("Error")}
@@ -103,6 +105,7 @@ class TaskPage(OrbitModelAdmin):
         may_read = operator.may(Right.READ_PAYLOAD)
         is_unknown = target.state == TaskState.UNKNOWN
         has_ended = target.state in FINAL_STATES
+        needs_replay = target.state in REPLAYABLE and not (target.replayed_as or target.superseded_by)
         now = to_datetime(database_now_us())
         children = Children(target, now, may_read=may_read)
         unresolved_step = open_step(target) if is_unknown else None
@@ -136,6 +139,7 @@ class TaskPage(OrbitModelAdmin):
             "inquiry": inquiry_notice(target.task_id, may_read=may_read) if is_unknown else None,
             "open_step": unresolved_step,
             "left_open": open_step(target) if has_ended else None,  # a step that was open when the task ended
+            "is_outdated": needs_replay and debounced_replays.is_outdated(target) and not was_undone(target),
             "children": children,
             "cancellation": cancellation_notice(target, children),
             "timeline": Timeline(target, children, now=now, may_read=may_read, page=_LAST_PAGE),

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from itertools import groupby
 from typing import ClassVar, Final
 
-from django.db.models import Exists, OuterRef, Q
+from django.db.models import Q
 
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import (
@@ -26,21 +26,16 @@ from tasks_app.domain.controls import replays, run_now
 from tasks_app.domain.core.attempts.fallbacks import log_fallback
 from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.core.submission.submission import Receipt
+from tasks_app.domain.merging.debounced_replays import IS_OUTDATED
 from tasks_app.domain.queries.tree_links import in_batches
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.domain.workflows import trees
 from tasks_app.domain.workflows.trees import Cancellations, Outcome
 from tasks_app.errors import OrbitError, Unauthenticated, Unavailable
-from tasks_app.models import Burst, Operation, Task
+from tasks_app.models import Operation, Task
 from tasks_app.states import REPLAYABLE, TaskState
 
 TRANSACTION_TASKS_MAX: Final = 50
-# Matches a debounced task that was followed by a later call. The group's row (`Burst`) names its newest task, and
-# retention keeps that row while the task can be replayed.
-_HAS_LATER_CALL: Final = Q(is_debounced=True) & ~Exists(Burst.objects.filter(task_id=OuterRef("pk")))
-_REPLAYS_OUTDATED_CALL: Final = Q(first_task_id__isnull=False) & Exists(
-    Task.objects.filter(_HAS_LATER_CALL, pk=OuterRef("first_task_id"))
-)
 
 Selection = Mapping[str, int | None]  # each task's expected revision by its ID; None accepts any revision
 Result = Receipt | Outcome | OrbitError | None  # of a replay, of a cancel, of a refusal, and of any other success
@@ -182,11 +177,8 @@ class Cancel(Verb):
 @dataclass(frozen=True, slots=True)
 class Replay(SelectiveVerb):
     STATES = REPLAYABLE
-    # Replaying an earlier call of a debounce group, such as one with `superseded_by`, would overwrite the work of the
-    # latest one. `WAS_UNDONE` matches a replay that was taken back, whose original can be replayed instead.
-    ELIGIBLE = Q(replayed_as=None, dismissed_at=None, superseded_by=None) & ~(
-        replays.WAS_UNDONE | _HAS_LATER_CALL | _REPLAYS_OUTDATED_CALL
-    )
+    # `WAS_UNDONE` matches a replay that was taken back, whose original can be replayed instead.
+    ELIGIBLE = Q(replayed_as=None, dismissed_at=None, superseded_by=None) & ~(replays.WAS_UNDONE | IS_OUTDATED)
     ORDINARY = replays.IS_ORDINARY
 
     actor: Actor | None

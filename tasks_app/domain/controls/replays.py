@@ -35,6 +35,7 @@ from tasks_app.domain.core.submission.duplicates import find_receipt
 from tasks_app.domain.core.submission.registry import handler_refs
 from tasks_app.domain.core.submission.submission import IfHeld, Receipt, Submission, accept, accept_some
 from tasks_app.domain.core.submission.values import Accepted, BatchHooks, NewTask
+from tasks_app.domain.merging import debounced_replays
 from tasks_app.domain.queries.reads import TaskView
 from tasks_app.domain.sequences import sequences
 from tasks_app.domain.tenants.credentials import Principal
@@ -63,14 +64,15 @@ WAS_UNDONE: Final = Q(
     state=TaskState.CANCELED,
     replayed_from__isnull=False,
 )
-# Matches the tasks that can be replayed together. They have no unique key, sequence, parent or steps to pass on. Nor do
-# they have an *uncounted* attempt, which is one that used up no retry, for example because it ended in a wait. Each of
-# those has raised `max_attempts` by one, and a replay must not inherit that.
+# Matches the tasks that can be replayed together. They have no key, sequence, parent or steps to pass on. Nor do they
+# have an *uncounted* attempt, which is one that used up no retry, for example because it ended in a wait. Each of those
+# has raised `max_attempts` by one, and a replay must not inherit that.
 IS_ORDINARY: Final = Q(
     ~Exists(Child.objects.filter(child_id=OuterRef("pk"))),
     ~Exists(Step.objects.filter(task_id=OuterRef("pk"))),
     ~Exists(Wait.objects.filter(task_id=OuterRef("pk"))),
     ~Exists(Attempt.objects.filter(task_id=OuterRef("pk"), is_uncounted=True)),
+    ~debounced_replays.HAS_DEBOUNCED_CALL,
     state__in=sorted(REPLAYABLE),
     replayed_as=None,
     unique_key=None,
@@ -97,7 +99,8 @@ def replay(
 ) -> Receipt:
     """Resubmits a task, by default with its payload, priority, steps and signals.
 
-    Raises FailedPrecondition if its unique key is held, and AlreadyExists if it was replayed with another `key`.
+    Raises FailedPrecondition if its unique key is held or its debounce key has had a later call, and AlreadyExists if
+    it was replayed with another `key`.
     """
     if edits.signal is not None and not steps:
         raise errors.InvalidArgument.field("signal", "cannot be corrected in a replay that discards all steps")
@@ -124,7 +127,10 @@ def replay(
         handler = (request.handler, request.handler_version)
         handler_ref = handler_refs(principal.namespace_id, [handler], with_steps=True)[handler]
 
+    debounce_group = debounced_replays.GroupOfReplay(source)
+
     def inherit(tx: Tx, task: TaskView) -> None:
+        debounce_group.add(tx, task.task_id)
         if steps:
             is_corrected = source.is_corrected or edits != NO_EDITS or has_entered_result(source_id)
             _link_to_first_tasks(tx, {task.task_id: _continuation(source, is_corrected=is_corrected)})
@@ -134,9 +140,11 @@ def replay(
 
     def mark_source(tx: Tx, task: TaskView) -> None:
         ledger = Ledger(tx)
+        debounce_group.lock()
         family = _lock_with_parent(tx, source_id)
         row = _require_replayable(source, family.get(source_id), revision)
         _require_parent_in_scope(principal, family)
+        debounce_group.require_newest()
         _mark_replayed(ledger, row, task.task_id, author, reason, audit_data)
         ledger.flush()
 
@@ -385,6 +393,7 @@ def undo(principal: Principal, source_id: str, *, actor: Actor) -> None:
         new_id = Task.objects.filter(task_id=source_id).values_list("replayed_as", flat=True).first()
         if new_id is None:
             raise errors.FailedPrecondition("the task was not replayed")
+        debounce_groups = debounced_replays.lock_groups_of([new_id])
         rows = lock(tx, [source_id, new_id])
         source, new = rows.get(source_id), rows.get(new_id)
         if source is None or new is None or source.namespace_id != principal.namespace_id:
@@ -403,6 +412,7 @@ def undo(principal: Principal, source_id: str, *, actor: Actor) -> None:
             # The original takes its place back, and halts the sequence again.
             sequences.lock(tx, [sequences.sequence_id(source.namespace_id, source.sequence_key)])
             sequences.hand_over(tx, new.task_id, source_id)
+        debounced_replays.give_back(debounce_groups, source_id)
         ledger = Ledger(tx)
         add_cancel(ledger, new, reason="the replay was undone", actor=actor)
         ledger.flush()

@@ -5,7 +5,7 @@ import json
 import pytest
 from django.db import transaction
 
-from orbit_sdk import Debounce, Unauthenticated
+from orbit_sdk import Debounce, FailedPrecondition, Unauthenticated
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox import tag_cancels
@@ -144,3 +144,28 @@ def test_an_invalid_row_gets_an_answer_that_names_its_fault():
     for answer, (_, status, text) in zip(answers, faults, strict=True):
         assert (answer["status"], text in answer["message"]) == (status, True), answer
     assert Task.objects.get().state == "READY"
+
+
+def canceled_debounced_task(client):
+    call("old", "main", **DEBOUNCED)
+    Relay(client).run_once()
+    client.cancel_task(task_of("old"), revision="1")
+    return task_of("old")
+
+
+def test_a_debounced_task_is_not_replayed_after_a_later_call(client):
+    old = canceled_debounced_task(client)
+    call("new", "main", **DEBOUNCED)
+    Relay(client).run_once()
+
+    with pytest.raises(FailedPrecondition, match="not the latest call of its debounce key"):
+        client.replay_task("again", old)
+
+
+def test_a_later_call_replaces_the_waiting_replay_of_a_debounced_task(client):
+    replay = client.replay_task("again", canceled_debounced_task(client))
+    assert client.get_task(replay.task_id).state == "READY"
+    call("new", "main", **DEBOUNCED)
+    Relay(client).run_once()
+
+    assert client.get_task(replay.task_id).superseded_by == task_of("new")

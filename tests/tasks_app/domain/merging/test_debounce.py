@@ -7,7 +7,6 @@ from django.test.utils import CaptureQueriesContext
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain import retention
-from tasks_app.domain.controls import replays
 from tasks_app.domain.core.submission import submission
 from tasks_app.domain.retention import pacing
 from tasks_app.domain.upkeep import checks, row_checks
@@ -167,14 +166,12 @@ def test_a_task_that_has_started_is_kept_and_the_next_submit_begins_a_new_burst(
     assert [burst.began_at for burst in f.rows_of("orbit_burst")] == [f.row(second).created_at]
 
 
-def test_a_cancel_ends_the_burst_and_a_replay_is_not_part_of_the_next(tenant: Tenant):
+def test_a_cancel_ends_the_burst(tenant: Tenant):
     canceled = debounced(tenant)
     f.cancel(tenant, canceled)
     waiting = debounced(tenant)
-    replay = replays.replay(tenant.principal, canceled, key="again").task_id
     last = debounced(tenant)
-    assert successors(canceled, waiting, replay) == [None, last, None]
-    assert f.state(replay) is TaskState.READY
+    assert successors(canceled, waiting) == [None, last]
 
 
 def test_a_parent_is_woken_when_its_last_child_is_replaced_by_a_task_of_another(tenant: Tenant):

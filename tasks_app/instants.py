@@ -13,6 +13,7 @@ US_PER_MS = 1_000
 US_PER_SECOND = 1_000_000
 # The `available_at` of a wait without a timeout: 9999-12-31. The task's deadline still applies.
 NEVER_AT = 253_402_214_400_000_000
+_EARLIEST_AT, _LATEST_AT = -62_135_596_800_000_000, 253_402_300_799_999_999  # the limits of `datetime`
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _RFC3339 = re.compile(
     r"(\d{4})-(\d{2})-(\d{2})T(\d{2}):(\d{2}):(\d{2})(?:\.(\d{1,6}))?(?:Z|([+-])(\d{2}):(\d{2}))", re.ASCII
@@ -65,7 +66,7 @@ def _format_fault(text: str) -> str:
 
 
 def format_rfc3339(at: int | datetime) -> str:
-    at_us = at if isinstance(at, int) else from_datetime(at)
+    at_us = _within_calendar(at) if isinstance(at, int) else from_datetime(at)
     whole, fraction = divmod(at_us, US_PER_SECOND)
     return f"{_format_second(whole)}.{fraction:06d}Z" if fraction else f"{_format_second(whole)}Z"
 
@@ -77,7 +78,12 @@ def _format_second(second: int) -> str:
 
 
 def to_datetime(at_us: int) -> datetime:
-    return _EPOCH + timedelta(microseconds=at_us)
+    return _EPOCH + timedelta(microseconds=_within_calendar(at_us))
+
+
+def _within_calendar(at_us: int) -> int:
+    """Limits a time to the years 1 to 9999, so that one row with an absurd time cannot break a whole list."""
+    return at_us if _EARLIEST_AT <= at_us <= _LATEST_AT else min(max(at_us, _EARLIEST_AT), _LATEST_AT)
 
 
 def from_datetime(moment: datetime) -> int:

@@ -18,6 +18,7 @@ EMPTY = "–"
 # Orbit stores "never" as a time on this day. Converting that to a time zone east of UTC could give the year 10000,
 # which Python cannot represent, so such times stay in UTC.
 _LAST_DAY = datetime(9999, 12, 31, tzinfo=UTC)
+_SECOND_DAY = datetime(1, 1, 2, tzinfo=UTC)  # The same holds before this one.
 
 
 def time_column(field: str, label: Any) -> Callable[..., str]:
@@ -45,7 +46,11 @@ def relative_time(at: datetime | None, now_us: int | None = None) -> str:
 
 
 def exact_time(at: datetime) -> str:
-    return f"{at if at >= _LAST_DAY else timezone.localtime(at):%Y-%m-%d %H:%M:%S %Z}"
+    return f"{timezone.localtime(at) if _fits_every_zone(at) else at:%Y-%m-%d %H:%M:%S %Z}"
+
+
+def _fits_every_zone(at: datetime) -> bool:
+    return _SECOND_DAY <= at < _LAST_DAY
 
 
 class _UtcTime(datetime):
@@ -53,9 +58,9 @@ class _UtcTime(datetime):
 
 
 def keep_last_day_in_utc(row: Model) -> None:
-    """Keeps templates from converting a row's times on `_LAST_DAY`."""
+    """Keeps templates from converting a row's times on the first or the last day of the calendar."""
     for name, value in vars(row).items():
-        if isinstance(value, datetime) and value >= _LAST_DAY:
+        if isinstance(value, datetime) and not _fits_every_zone(value):
             vars(row)[name] = _UtcTime.combine(value.date(), value.timetz())
 
 

@@ -11,6 +11,7 @@ from django.http import HttpRequest
 
 from tasks_app.api.description.openapi import Parameter
 from tasks_app.api.requests.context import header_values
+from tasks_app.contract.outbox.rows import TIME_US_MAX
 from tasks_app.domain.cancels.standing_cancels import clock_correction
 from tasks_app.errors import InvalidArgument
 from tasks_app.wire.json_schema import STRING
@@ -34,8 +35,10 @@ def enqueue_times(request: HttpRequest, items: int) -> list[int | None]:
     if len(parts) != items + 1 or not all(map(_TIME.fullmatch, parts)):
         raise InvalidArgument.field(_HEADER, f"must be {_FORMAT}")
     sent_at, *times = map(int, parts)
+    if max([sent_at, *times]) > TIME_US_MAX:
+        raise InvalidArgument.field(_HEADER, f"must have no time above {TIME_US_MAX}")
     correction = clock_correction(sent_at)
-    return [time + correction for time in times]
+    return [max(0, time + correction) for time in times]
 
 
 def indexes_from_acceptance(request: HttpRequest, items: int) -> set[int]:

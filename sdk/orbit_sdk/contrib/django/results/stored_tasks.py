@@ -282,7 +282,8 @@ def _document(columns: Row) -> dict[str, Any]:
         if name in _JSON_COLUMNS:
             document[name] = decode(value)
         elif name.endswith("_at"):
-            document[name] = format_instant(_EPOCH + timedelta(microseconds=value))
+            # Release 2.0.0 accepted deadlines from before the year 1, which a datetime cannot hold.
+            document[name] = format_instant(_EPOCH + timedelta(microseconds=max(value, 0)))
     return document
 
 

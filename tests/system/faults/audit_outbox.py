@@ -39,10 +39,11 @@ class Task(NamedTuple):
     superseded_by: str | None
     error_code: str | None
     lost_attempts: int
+    started_at: int | None  # of its first attempt
 
 
 def audit_outbox(database: Database, project: Database, history: list[dict[str, Any]]) -> Report:
-    """At rest: an enqueue became one task if and only if it was committed, and the newest of each burst ran."""
+    """At rest: an enqueue became one task if and only if it was committed, and the newest of each burst ran last."""
     report, enqueues, tasks = Report(), _enqueues(history), _tasks(database)
     committed = set(project.column("SELECT label FROM shop_order"))
     report.faults += _outcomes_are_true(history, enqueues, committed)
@@ -71,7 +72,8 @@ def audit_outbox(database: Database, project: Database, history: list[dict[str, 
         if enqueues[label].burst:
             bursts[enqueues[label].burst].append(enqueues[label])
     for burst in bursts.values():
-        report.faults += _newest_won(burst, {one.label: tasks[one.label][0] for one in burst if one.label in tasks})
+        of_burst = {one.label: tasks[one.label][0] for one in burst if one.label in tasks}
+        report.faults += _newest_won(burst, of_burst) + _newest_ran_last(burst, of_burst)
     report.counts.update(_cases(history, enqueues, committed))
     return report
 
@@ -113,7 +115,8 @@ def _tasks(database: Database) -> dict[str, list[Task]]:
     tasks = defaultdict(list)
     for payload, *columns in database.rows(
         "SELECT t.payload, t.task_id, t.fairness_key, t.state, t.superseded_by, t.error_code,"
-        " (SELECT COUNT(*) FROM orbit_attempt a WHERE a.task_id = t.task_id AND a.state = 'LOST') FROM orbit_task t"
+        " (SELECT COUNT(*) FROM orbit_attempt a WHERE a.task_id = t.task_id AND a.state = 'LOST'),"
+        " (SELECT MIN(a.started_at) FROM orbit_attempt a WHERE a.task_id = t.task_id) FROM orbit_task t"
         " JOIN orbit_handler h ON h.handler_ref = t.handler_ref WHERE h.handler LIKE '%.shop.tasks.%'"
     ):
         tasks[json.loads(payload)["args"][0]].append(Task(*columns))
@@ -153,3 +156,15 @@ def _newest_won(burst: list[Enqueue], tasks: dict[str, Task]) -> list[str]:
         elif all(winner.precedes(one) for winner in winners):
             faults.append(f"enqueue {one.label} did not run, and no newer one of its burst did")
     return faults
+
+
+def _newest_ran_last(burst: list[Enqueue], tasks: dict[str, Task]) -> list[str]:
+    """No enqueue ran after a later one. One that committed after the later one began does not precede it."""
+    started_at = {label: task.started_at for label, task in tasks.items() if task.started_at is not None}
+    ran = [one for one in burst if one.label in started_at]
+    return [
+        f"enqueue {older.label} ran after the newer {newer.label}"
+        for older in ran
+        for newer in ran
+        if older.precedes(newer) and started_at[older.label] > started_at[newer.label]
+    ]

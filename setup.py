@@ -2,6 +2,7 @@
 
 from pathlib import Path
 from runpy import run_path
+from tempfile import TemporaryDirectory
 
 from setuptools import find_packages, setup
 
@@ -13,12 +14,15 @@ APPS = ["orbit_project*", "tasks_app*", "workers_app*", "lifecycle_app*"]
 VERSION = run_path(f"{CONTRACT}/version.py")["VERSION"]
 describe = run_path(f"{CONTRACT}/publication.py")["package_description"]
 
-setup(
-    version=VERSION,
-    long_description=describe(Path("README.md").read_text(encoding="utf-8"), "README.md", VERSION),
-    long_description_content_type="text/markdown",
-    packages=[*find_packages(include=APPS, exclude=FOLDERS), *FOLDERS],
-    package_dir=FOLDERS,
-    include_package_data=False,  # Otherwise, setuptools warns that each folder of these files is not a package.
-    package_data={"": [f"**/*.{kind}" for kind in ("html", "css", "js", "svg", "mo")]},
-)
+# setuptools never empties `build/`, so a wheel would include the modules of earlier builds.
+with TemporaryDirectory() as build_folder:
+    setup(
+        version=VERSION,
+        long_description=describe(Path("README.md").read_text(encoding="utf-8"), "README.md", VERSION),
+        long_description_content_type="text/markdown",
+        packages=[*find_packages(include=APPS, exclude=FOLDERS), *FOLDERS],
+        package_dir=FOLDERS,
+        include_package_data=False,  # Otherwise, setuptools warns that each folder of these files is not a package.
+        package_data={"": [f"**/*.{kind}" for kind in ("html", "css", "js", "svg", "mo")]},
+        options={"build": {"build_base": build_folder}},
+    )

@@ -44,17 +44,21 @@ def test_the_changelog_has_a_section_for_the_version():
 @pytest.mark.parametrize(
     ("folder", "contents"), [(".", ("orbit_project", "*_app", "templates", "locale")), ("sdk", ("orbit_sdk",))]
 )
-def test_a_wheel_is_built_without_warnings_and_has_every_data_file(folder, contents, tmp_path):
+def test_a_wheel_has_every_data_file_and_nothing_of_an_earlier_build(folder, contents, tmp_path):
     source = copy_of(PACKAGE_FILES, tmp_path / "source") / folder
     files = [path for name in contents for path in source.glob(f"{name}/**/*.*")]
     data = {str(path.relative_to(source)) for path in files if path.suffix not in (".py", ".po")}
     command = [sys.executable, "-c", BUILD, "wheel", tmp_path]
+    earlier_module = source / "build/lib" / contents[0] / "removed_since.py"
+    earlier_module.parent.mkdir(parents=True)
+    earlier_module.touch()
 
     built = subprocess.run(command, cwd=source, env={}, capture_output=True, text=True)
 
     assert (built.returncode, built.stderr) == (0, "")
     with zipfile.ZipFile(*tmp_path.glob("*.whl")) as wheel:
         assert data - {name.removeprefix("orbit_project/") for name in wheel.namelist()} == set()
+        assert f"{contents[0]}/removed_since.py" not in wheel.namelist()
 
 
 def python_with_only(requirements: list[str], folder: Path) -> Path:

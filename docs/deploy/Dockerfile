@@ -9,7 +9,7 @@ COPY orbit_project /orbit/orbit_project
 COPY tasks_app /orbit/tasks_app
 COPY workers_app /orbit/workers_app
 COPY lifecycle_app /orbit/lifecycle_app
-COPY sdk/orbit_sdk/contract /orbit/sdk/orbit_sdk/shared
+COPY sdk/orbit_sdk/contract /orbit/sdk/orbit_sdk/contract
 COPY templates /orbit/templates
 COPY locale /orbit/locale
 RUN /venv/bin/pip install --no-cache-dir --no-deps /orbit

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from tasks_app.contract.tag_index import NOT_ENDED
 from tasks_app.databases.columns import (
     ATTEMPT_COLUMNS,
     AUDIT_COLUMNS,
@@ -44,8 +45,9 @@ TABLES: Final[Mapping[str, tuple[str, ...]]] = {
     "orbit_idempotency_record": RECORD_COLUMNS,
     "orbit_task": (
         *TASK_INSERT_COLUMNS, "attempt_id", "session_id", "lease_until", "started_at", "result", "error", "error_code",
-        "dismissed_at", "finished_at",
+        "dismissed_at", "finished_at", "tags",
     ),
+    "orbit_task_tag": ("namespace_id", "tag", "task_id", "handler_ref", "final_state"),
     "orbit_attempt": (*ATTEMPT_COLUMNS, "finished_at", "error", "late_report", "late_report_at"),
     "orbit_event": (*EVENT_COLUMNS, "position"),
     "orbit_audit_entry": AUDIT_COLUMNS,
@@ -260,6 +262,7 @@ class TaskMaker:
         ended_at = next((at for at, _, entered, _ in task.events if entered in FINAL_STATES), None)
         cents = f"{task.number % 90000 // 100}.{task.number % 100:02d}"
         rows, customer = self._made.rows, _customer(task)
+        tags = [] if customer is None else [customer, f"order:{8_800_000 + task.number}"]
         rows["orbit_task"].append((
             task.task_id, place.namespace_id, place.application_id, place.queue_id, place.handler_refs[task.handler],
             "1", f'{{"order":{8_800_000 + task.number},"amount":{cents},"language":"zh-Hans","copies":1}}',
@@ -272,8 +275,12 @@ class TaskMaker:
             task.attempt_id if is_leased else None, _session_id(task) if is_leased else None,
             self._ends_at + LEASE_US if is_leased else None, started_at,
             _result(task) if state is S.SUCCEEDED else None, error, None if error is None else code,
-            task.dismissed_at, ended_at,
+            task.dismissed_at, ended_at, json.dumps(tags, separators=(",", ":")) if tags else None,
         ))  # fmt: skip
+        final_state = state.value if state in FINAL_STATES else NOT_ENDED
+        for tag in tags:
+            handler_ref = place.handler_refs[task.handler]
+            rows["orbit_task_tag"].append((place.namespace_id, tag, task.task_id, handler_ref, final_state))
         rows["orbit_idempotency_record"].append((
             self.new_id(accepted_at), place.namespace_id, Operation.TASK_SUBMIT.value,
             f"{place.line.name}-{task.number:08d}", self._random.randbytes(32), task.task_id, place.queue_id,

@@ -7,3 +7,8 @@ application  a tenant; its queues are grouped in *namespaces*
 project      a user's Django project, which may run a node as its child and forward admin requests to it
 copy         a database that was duplicated from another, and would run the original's tasks again unless confirmed
 """
+
+import sys
+
+# The server and its libraries register things on import, so they ignore PYTHON_LAZY_IMPORTS, which NODE inherits.
+sys.set_lazy_imports("normal")

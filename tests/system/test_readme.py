@@ -37,6 +37,11 @@ IMPORTS = """
 from django.db.models import F
 from shop.models import Account
 """
+# Wagtail's pages, for example, end with such a pattern.
+CATCH_ALL = """
+from django.http import HttpResponseNotFound
+urlpatterns += [path("<path:page>", lambda request, page: HttpResponseNotFound())]
+"""
 ADD_CREDIT = """
 from shop.models import Account
 from shop.tasks import add_credit
@@ -51,6 +56,13 @@ browser = Client(headers={"host": "localhost"})
 browser.force_login(User.objects.create_superuser("ada"))
 print(browser.get("/orbit/", follow=True).status_code)
 """
+LIST_APPS = """
+from django.contrib.auth.models import Permission
+from django.contrib.contenttypes.models import ContentType
+print(*sorted({kind.app_label for kind in ContentType.objects.all()}))
+print(*sorted({permission.content_type.app_label for permission in Permission.objects.all()}))
+"""
+APPS_WITHOUT_ORBIT = "admin auth contenttypes sessions shop\n"
 READ_RESULT = """
 from shop.tasks import add
 result = add.get_result("{task_id}")
@@ -92,6 +104,7 @@ def test_the_first_task_returns_its_result(tmp_path: Path, subtests: pytest.Subt
     opening_task, settings, route, tasks, enqueue, workflow, _celery_settings = examples
     with ExitStack() as stack:
         project = Project(tmp_path, f"sqlite:///{tmp_path}/db_orbit.sqlite3", stack)
+        project.environ["PYTHON_LAZY_IMPORTS"] = "all"  # The server inherits it.
         copy_schema(project.database_url)
         (tmp_path / "manage.py").unlink()
         call_command("startproject", "mysite", str(tmp_path))
@@ -99,7 +112,7 @@ def test_the_first_task_returns_its_result(tmp_path: Path, subtests: pytest.Subt
         (tmp_path / "shop/models.py").write_text(MODELS)
         append(tmp_path / "mysite/settings.py", 'INSTALLED_APPS += ["shop"]')
         append(tmp_path / "mysite/settings.py", settings)
-        append(tmp_path / "mysite/urls.py", route)
+        append(tmp_path / "mysite/urls.py", CATCH_ALL + route)
         project.manage("makemigrations", "shop")
 
         assert "WARNINGS" not in project.manage("migrate")
@@ -115,6 +128,11 @@ def test_the_first_task_returns_its_result(tmp_path: Path, subtests: pytest.Subt
                 pytest.skip("needs curl and jq")
             read_result = READ_RESULT.format(task_id=submit_with_curl(tmp_path, node_url))
             assert project.manage("shell", "--verbosity", "0", "--command", read_result) == "42\n"
+
+    with subtests.test("uninstalling"):
+        project.manage("migrate", "orbit_outbox", "zero")
+        project.manage("migrate", "shop")  # This creates any missing content types.
+        assert project.manage("shell", "--verbosity", "0", "--command", LIST_APPS) == APPS_WITHOUT_ORBIT * 2
 
     assert printed == "5\n500\n200\n"
     assert "admin site: http://127.0.0.1:8000/orbit/" in service.output()

@@ -87,8 +87,8 @@ def library_problems() -> list[str]:
     pip enforces the version only if the SDK was installed with its extra for Celery.
     """
     problems = problems_in([*_project_names(), *_WORKER_NAMES, _WORKER_CLASS])
-    if not (5, 3, 6) <= celery.VERSION[:3] < (6,):
-        problems.append(f"celery {celery.__version__} is outside the supported range, >=5.3.6,<6")
+    if not (5, 7) <= celery.VERSION[:3] < (6,):
+        problems.append(f"celery {celery.__version__} is outside the supported range, >=5.7,<6")
     return problems
 
 

@@ -4,10 +4,11 @@ from typing import Any
 
 from django.apps import AppConfig, apps
 from django.db.models import Model
-from django.db.models.signals import pre_migrate
+from django.db.models.signals import post_migrate, pre_migrate
 lazy from django.db.migrations import RunSQL
 
 from orbit_sdk.contrib.django.server.options import hide_secret_settings
+from orbit_sdk.contrib.django.uninstalling import OWN_APPS, delete_content_types
 from orbit_sdk.contrib.django.worker.other_backends import patch_test_backends
 from orbit_sdk.credentials import Credentials, register_project
 from orbit_sdk.worker.internals.django import admin_sites, check_django
@@ -53,6 +54,7 @@ class OrbitConfig(AppConfig):
 
         report_waits(self)
         pre_migrate.connect(_record_barriers, sender=self)
+        post_migrate.connect(delete_content_types, sender=self)
         if apps.is_installed("django.contrib.admin"):
             add_to_own_admin_site(self.get_model("OutboxEntry"))
 
@@ -72,7 +74,7 @@ def add_to_own_admin_site(model: type[Model]) -> None:
 
 
 def _record_barriers(plan: Any = (), **kwargs: object) -> None:
-    record_barriers(plan, ("orbit_outbox", "orbit_celery"), RunSQL)
+    record_barriers(plan, OWN_APPS, RunSQL)
 
 
 def _main_credentials() -> Credentials | None:

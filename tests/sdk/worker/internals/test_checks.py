@@ -4,6 +4,7 @@ import os
 import platform
 import subprocess
 import sys
+import tomllib
 from multiprocessing import util
 from pathlib import Path
 
@@ -15,6 +16,7 @@ import orbit_sdk
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.internals.checking import Names, expect, require
 from orbit_sdk.worker.running.system.template import Template
+from tests.support.server import ROOT
 
 WEB_PROCESS = """
 import celery, django
@@ -78,6 +80,16 @@ def test_check_warns_about_a_celery_that_would_stop_every_worker():
     warning = "(orbit_celery.W010) Workers may fail: celery"
     assert f"{warning} {celery.__version__} lacks celery.app.trace.setup_worker_optimizations." in ended.stderr
     assert f"{warning} 6.0.0 is outside the supported range" in ended.stderr
+
+
+def test_check_warns_about_a_celery_below_the_range_of_the_extra():
+    extras = tomllib.loads((ROOT / "sdk/pyproject.toml").read_text())["project"]["optional-dependencies"]
+    supported = extras["celery"][0].removeprefix("celery")
+    earlier = "celery.VERSION, celery.__version__ = (5, 6, 9), '5.6.9'"
+
+    ended = run(REMOVALS + WEB_PROCESS + earlier + SYSTEM_CHECKS)
+
+    assert f"celery 5.6.9 is outside the supported range, {supported}." in ended.stderr
 
 
 def test_no_template_is_forked_if_its_children_could_not_start(monkeypatch):

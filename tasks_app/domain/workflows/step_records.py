@@ -109,10 +109,11 @@ def outline(steps: QuerySet[Step]) -> list[Step]:
     )
     needed_result = Case(When(is_needed, then=F("result")), output_field=TextField())
     with_opening = steps.alias(opening=Substr("result", 1, len(_GATHER_OPENINGS[0]), output_field=TextField()))
-    records = list(with_opening.defer("result").annotate(needed_result=needed_result))
-    for step in records:
+    records: list[Step] = []
+    for step in with_opening.defer("result").annotate(needed_result=needed_result):
         if step.needed_result is not None or not step.size:
             step.result = step.needed_result
+        records.append(step)
     return records
 
 

@@ -9,11 +9,11 @@ changed. The server's parts lack that digest, so their children are read and com
 """
 
 import threading
-from collections import Counter
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from itertools import count
+from itertools import count, islice
 from typing import Any
 
 from orbit_sdk.contract.gathers import GatherPart, packed, part_name
@@ -206,6 +206,10 @@ class GatherNames:
         self._done = done
         self._taken: set[str] = set()
         self._recorded = [name for name in done if done.is_gather(name)]
+        # The recorded gathers that have numbers, in their order, by the part of the name that stands for the scope.
+        self._numbered: defaultdict[str, deque[tuple[int, str]]] = defaultdict(deque)
+        for number, suffix, name in sorted(step_codec.numbered_gathers(self._recorded)):
+            self._numbered[suffix].append((number, name))
         self._numbers: Counter[str | None] = Counter()  # the handler's own calls, by scope
         self._branch_calls: Counter[str | None] = Counter()  # by scope
         self._lock = threading.Lock()
@@ -237,7 +241,7 @@ class GatherNames:
         own_number = self._numbers[scope]
         if not children:
             return step_codec.gather_name(own_number, scope)
-        begun = self._begun(scope)
+        begun = self._begun(scope, limit=1)
         # A named gather uses up a number too, so a deploy that adds or removes one shifts the later numbers. The
         # earliest unreached gather is therefore tried first, whatever its number.
         if begun and self._has_children(begun[min(begun)], Fingerprint.of(children)):
@@ -258,17 +262,20 @@ class GatherNames:
         numbered = (earlier for earlier in self._begun(scope).values() if self._has_children(earlier, fingerprint))
         return next(numbered, name)
 
-    def _begun(self, scope: str | None) -> dict[int, str]:
-        """Return the numbered gathers that have a record or a part but are still unreached, by number."""
-        begun = {}
-        for name in self._recorded:
-            if name not in self._taken and (number := step_codec.number_of_gather(name, scope)):
-                begun[number] = name
+    def _begun(self, scope: str | None, limit: int | None = None) -> dict[int, str]:
+        """Return the numbered gathers that have a record or a part but are still unreached, by number.
+
+        With `limit`, it returns only that many of the earliest, and those whose number this call could have.
+        """
+        recorded = self._numbered[step_codec.scope_suffix(scope)]
+        while recorded and recorded[0][1] in self._taken:
+            recorded.popleft()
+        begun = dict(islice(((number, name) for number, name in recorded if name not in self._taken), limit))
         # A gather that waits for room in a queue has only parts, whose names do not show its number.
         own_number = self._numbers[scope]
         for number in (own_number, own_number + self._branch_calls[scope]):
             name = step_codec.gather_name(number, scope)
-            if name not in self._taken and part_name(name, 1) in self._done:
+            if name not in self._taken and (self._done.is_gather(name) or part_name(name, 1) in self._done):
                 begun[number] = name
         return begun
 

@@ -6,7 +6,7 @@ step's name uses a digest of it, so that its length is fixed.
 
 import re
 from collections import defaultdict, deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from hashlib import blake2b
@@ -141,27 +141,29 @@ def try_name(task_id: str, step: str, number: int) -> str:
 
 
 def gather_name(number: int, scope: str | None = None) -> str:
-    return f"gather {number}{_in_scope(scope)}"
+    return f"gather {number}{scope_suffix(scope)}"
 
 
 def branch_gather_name(number: int, children: str, scope: str | None) -> str:
     """Name a gather in a branch. `children` is the digest of its children."""
-    return f"gather {number} of {children}{_in_scope(scope)}"
+    return f"gather {number} of {children}{scope_suffix(scope)}"
 
 
-def number_of_gather(name: str, scope: str | None) -> int | None:
-    """Return the number of a name that `gather_name` has made with this scope, and None for any other name."""
-    match = _GATHER_NAME.fullmatch(name)
-    return int(match["number"]) if match and not match["children"] and match["scope"] == _in_scope(scope) else None
+def numbered_gathers(names: Iterable[str]) -> Iterator[tuple[int, str, str]]:
+    """Yield the number, the `scope_suffix` and the name for each name that `gather_name` has made."""
+    for name in names:
+        match = _GATHER_NAME.fullmatch(name)
+        if match and not match["children"] and int(match["number"]):
+            yield int(match["number"]), match["scope"], name
 
 
 def is_default_gather_name(name: str, scope: str | None) -> bool:
     """Whether `name` comes from `gather_name` or `branch_gather_name` with this scope."""
     match = _GATHER_NAME.fullmatch(name)
-    return match is not None and match["scope"] == _in_scope(scope)
+    return match is not None and match["scope"] == scope_suffix(scope)
 
 
-def _in_scope(scope: str | None) -> str:
+def scope_suffix(scope: str | None) -> str:
     return "" if scope is None else f" in step {digest([scope])}"
 
 

@@ -1,6 +1,7 @@
 """Removes or restricts the admin pages that other packages register."""
 
 import hashlib
+from collections import defaultdict
 from typing import Any
 
 from django.apps import apps
@@ -9,10 +10,12 @@ from django.contrib.auth import get_permission_codename
 from django.contrib.auth.admin import GroupAdmin, UserAdmin
 from django.contrib.auth.models import Group, Permission, User
 from django.core.exceptions import ValidationError
-from django.db.models import Model, Q
+from django.db.models import Model, Q, QuerySet
 from django.forms import model_to_dict
-from django.http import HttpRequest
-from django.utils.translation import gettext as _
+from django.http import HttpRequest, HttpResponse
+from django.utils.decorators import method_decorator
+from django.utils.translation import gettext_lazy as _
+from django.views.decorators.clickjacking import xframe_options_sameorigin
 from django_otp.plugins.otp_static.models import StaticDevice
 from django_otp.plugins.otp_totp.models import TOTPDevice
 from unfold.admin import ModelAdmin
@@ -23,7 +26,7 @@ from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.display.permission_labels import permission_label
 from tasks_app.admin.forms.actions import STALE
 from tasks_app.domain.operators.rights import Right
-from tasks_app.models import FairnessKey
+from tasks_app.models import FairnessKey, OperatorTenant
 
 admin.site.unregister([StaticDevice, TOTPDevice])  # these would show and edit secrets
 admin.site.unregister([User, Group])
@@ -79,6 +82,7 @@ class GlobalAdmin(admin.ModelAdmin):
         return _refusing(form) if is_stale else form
 
     def render_change_form(self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
+        context["show_history"] = True
         if (original := context["original"]) is not None:
             context["seen"] = request.POST.get("seen", "") if request.method == "POST" else _seen(original)
         return super().render_change_form(request, context, *args, **kwargs)
@@ -103,8 +107,41 @@ class GlobalUserAdmin(GlobalAdmin, UserAdmin, ModelAdmin):
     form = UserChangeForm
     add_form = UserCreationForm
     change_password_form = AdminPasswordChangeForm
+    list_display = ("username", "email", "roles", "applications", "is_staff", "is_active")
+
+    def get_queryset(self, request: HttpRequest) -> QuerySet[User]:
+        users: QuerySet[User] = super().get_queryset(request)
+        return users.prefetch_related("groups", "user_permissions")
+
+    def get_changelist_instance(self, request: HttpRequest) -> Any:
+        change_list = super().get_changelist_instance(request)
+        ties = OperatorTenant.objects.filter(user_id__in=[user.pk for user in change_list.result_list])
+        names = defaultdict(list)
+        for user_id, name in ties.order_by("application__name").values_list("user_id", "application__name"):
+            names[user_id].append(name)
+        for user in change_list.result_list:
+            user.application_names = names[user.pk]
+        return change_list
+
+    @admin.display(description=_("Roles"), empty_value="–")
+    def roles(self, user: User) -> str:
+        if user.is_superuser:
+            return str(_("Superuser"))
+        names = sorted(group.name for group in user.groups.all())
+        if user.user_permissions.all():
+            names.append(str(_("Single permissions")))
+        return ", ".join(names)
+
+    @admin.display(description=_("Applications"))
+    def applications(self, user: Any) -> str:
+        return ", ".join(user.application_names) or str(_("All applications"))
 
 
 @admin.register(Group)
 class GlobalGroupAdmin(GlobalAdmin, GroupAdmin, ModelAdmin):
     permissions_field = "permissions"
+
+    @method_decorator(xframe_options_sameorigin)
+    def add_view(self, request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
+        """A user's form shows this page in a frame, for "Add another group"."""
+        return super().add_view(request, *args, **kwargs)

@@ -11,7 +11,7 @@ from django.utils.translation import gettext_lazy as _
 from lifecycle_app.admin.decisions import DECISION_ACTIONS, RETRY_DELETION, line, node_name
 from lifecycle_app.admin.pages import status_label
 from lifecycle_app.domain.reconciliation import Right as LifecycleRight
-from lifecycle_app.domain.upkeep import unknown_intents
+from lifecycle_app.domain.upkeep import DELETION_FAILED, failed_deletions, unknown_intents
 from lifecycle_app.evidence import entries_of, may_have_lost_entries
 from lifecycle_app.limits import EVIDENCE_LOOKUPS_MAX, EVIDENCE_REPORTS_MAX
 from lifecycle_app.models import OperationIntent, StorageNode
@@ -20,6 +20,8 @@ from tasks_app.admin.access import filter_by_tenant
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.dashboard import index
 from tasks_app.admin.display import columns, error_messages
+from tasks_app.admin.lists.filters import OnlyFilter
+from tasks_app.admin.lists.paging import mark_indexed
 from tasks_app.domain.operators.rights import Operator, Right
 
 index.add_tile(
@@ -29,6 +31,15 @@ index.add_tile(
     "lifecycle_app.operationintent",
     "?state__exact=UNKNOWN",
     explanation=_("These download operations may or may not have reached the upstream."),
+    is_optional=True,
+)
+index.add_tile(
+    "deletions",
+    _("Failed deletions"),
+    failed_deletions,
+    "lifecycle_app.operationintent",
+    "?deletion_failed=1",
+    explanation=_("A storage node could not delete the files of these downloads. Retry each deletion."),
     is_optional=True,
 )
 unknown_badge = index.badge_of("intents")
@@ -79,6 +90,17 @@ class WaitingFilter(admin.SimpleListFilter):
         return queryset.filter(state__in=[IntentState.UNKNOWN, IntentState.DELETE_PENDING])
 
 
+class FailedDeletionFilter(OnlyFilter):
+    title = _("Failed deletions")
+    parameter_name = "deletion_failed"
+    condition = DELETION_FAILED
+
+    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
+        if self.value() == "1":
+            mark_indexed(request)  # This prevents a scan, which could miss some of those that the dashboard counts.
+        return super().queryset(request, queryset)
+
+
 class NodeFilter(admin.SimpleListFilter):
     title = _("storage node (unfinished operations)")
     parameter_name = "node"
@@ -99,7 +121,7 @@ class OperationIntentAdmin(OrbitModelAdmin):
     _SUMMARY_FIELDS = ("gid", "shown_state", "shown_status", "name", "requester", "storage_node")
     list_display = (*_SUMMARY_FIELDS, "namespace", "created")
     list_select_related = ("namespace__application", "task", "task__storage_node")
-    list_filter = (WaitingFilter, NodeFilter, "state")
+    list_filter = (WaitingFilter, FailedDeletionFilter, NodeFilter, "state")
     search_fields = ("=gid", "=operation_id", "=task__requester", "=task__name")
     unindexed_search = ("=task__name",)
     search_help_text = _("Search by exact gid, operation ID, requester or name.")

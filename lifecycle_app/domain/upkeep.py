@@ -37,6 +37,7 @@ from tasks_app.models import FeedEntryKind
 
 CHECK = "lifecycle"
 
+DELETION_FAILED = Q(state=IntentState.DELETE_PENDING, task__status=DisplayStatus.DELETE_FAILED)
 _FOUND_MAX = 100
 
 
@@ -91,11 +92,19 @@ def _findings() -> Iterator[Finding]:
 
 
 def unknown_intents(tenants: Tenants = None) -> AttentionSummary:
-    intents = filter_by_tenants(OperationIntent.objects.all(), "namespace__application_id", tenants)
-    unknown = intents.filter(state=IntentState.UNKNOWN)
+    return _summarize(Q(state=IntentState.UNKNOWN), tenants)
+
+
+def failed_deletions(tenants: Tenants = None) -> AttentionSummary:
+    """`oldest_at` is None, because an operation can be much older than the failure of its deletion."""
+    return replace(_summarize(DELETION_FAILED, tenants), oldest_at=None)
+
+
+def _summarize(condition: Q, tenants: Tenants) -> AttentionSummary:
+    intents = filter_by_tenants(OperationIntent.objects.filter(condition), "namespace__application_id", tenants)
     # Operation ids are ordered by time. `updated_at` would not do, because each lookup at the upstream changes it.
-    oldest = unknown.order_by("operation_id").values_list("created_at", flat=True).first()
-    by_application = Counter(unknown.values_list("namespace__application__name", flat=True)[: COUNTED_MAX + 1])
+    oldest = intents.order_by("operation_id").values_list("created_at", flat=True).first()
+    by_application = Counter(intents.values_list("namespace__application__name", flat=True)[: COUNTED_MAX + 1])
     names = tuple(name for name, _count in by_application.most_common())
     return AttentionSummary(by_application.total(), None if oldest is None else from_datetime(oldest), names)
 

@@ -118,6 +118,7 @@ _TENANTS = [
     _page(_("Credentials"), "key", "tasks_app.credential"),
     _page(_("Webhooks"), "webhook", "tasks_app.webhook", shown=_if_used("webhooks")),
     _page(_("Users"), "person", "auth.user", shown=_for_all_tenants),
+    _page(_("Groups"), "group", "auth.group", shown=_for_all_tenants),
 ]
 _HISTORY = [
     _page(_("Audit log"), "policy", "tasks_app.auditentry"),
@@ -142,6 +143,7 @@ _STORAGE = [
         shown=_if_used("intents"),
     ),
     _page(_("Storage nodes"), "storage", "lifecycle_app.storagenode", shown=_if_used("storage nodes")),
+    _page(_("Weekly usage"), "data_usage", "lifecycle_app.weeklyusage", shown=_if_used("intents")),
 ]
 _MENU: list[dict[str, Any]] = [
     {"items": _OVERVIEW},
@@ -158,7 +160,7 @@ UNFOLD: dict[str, Any] = {
     "SITE_SYMBOL": "orbit",
     "SITE_URL": None,
     "SITE_FAVICONS": [{"rel": "icon", "type": "image/svg+xml", "href": lambda request: static("orbit/icon.svg")}],
-    "SHOW_HISTORY": False,  # changes are recorded in Orbit's audit log, not in Django's
+    "SHOW_HISTORY": False,  # except for users and groups, changes are in Orbit's audit log
     "SHOW_VIEW_ON_SITE": False,
     "SHOW_LANGUAGES": True,
     "LOGIN": {"form": "orbit_project.operators_site.logins.LoginForm"},

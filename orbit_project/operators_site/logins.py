@@ -95,7 +95,7 @@ def one_time_login(request: HttpRequest) -> HttpResponse:
         raise Http404
     if User.objects.filter(pk=user.pk, last_login=user.last_login).update(last_login=timezone.now()) != 1:
         raise Http404
-    # Django needs a backend to be named, because the settings list two.
+    # Django needs a backend to be named, because the settings list several.
     login(request, user, backend="django.contrib.auth.backends.ModelBackend")
     return redirect("admin:index")
 

@@ -30,10 +30,12 @@ _PAGES: Final = {
     "form-action": [SELF],
     "frame-ancestors": [NONE],
 }
+_ADMIN: Final = {**_PAGES, "script-src": [SELF, UNSAFE_EVAL], "style-src": [SELF, UNSAFE_INLINE]}
 # The first path prefix that matches applies.
 POLICIES: Final = {
     "/v1/": {"default-src": [NONE], "frame-ancestors": [NONE]},
-    "/admin/": {**_PAGES, "script-src": [SELF, UNSAFE_EVAL], "style-src": [SELF, UNSAFE_INLINE]},
+    "/admin/auth/group/add/": {**_ADMIN, "frame-ancestors": [SELF]},  # A user's form shows it in a frame.
+    "/admin/": _ADMIN,
     "/": _PAGES,
 }
 PERMISSIONS: Final = "camera=(), geolocation=(), microphone=(), payment=(), usb=()"

@@ -1,5 +1,6 @@
 """Admin pages of the audit log, with search and export."""
 
+import json
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import chain
@@ -16,8 +17,9 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext_lazy as _
 from django.views.decorators.http import require_GET
 
+from tasks_app.admin.access import filter_by_tenant
 from tasks_app.admin.base import OrbitModelAdmin, Route
-from tasks_app.admin.display import columns
+from tasks_app.admin.display import columns, key_links
 from tasks_app.admin.display.columns import clipped
 from tasks_app.admin.display.json_viewer import with_member_hidden
 from tasks_app.admin.forms.actions import operator_of_request
@@ -25,8 +27,9 @@ from tasks_app.admin.links import link_to
 from tasks_app.admin.lists import export, filters
 from tasks_app.admin.lists.paging import mark_indexed
 from tasks_app.admin.lists.search import actor_named
+from tasks_app.domain import audit
 from tasks_app.domain.operators.rights import Right
-from tasks_app.models import ActorKind, AuditEntry
+from tasks_app.models import ActorKind, AuditEntry, Queue
 
 EXPORTED_COLUMNS: Final = tuple(field.attname for field in AuditEntry._meta.fields)
 
@@ -81,7 +84,7 @@ class AuditEntryAdmin(OrbitModelAdmin):
     list_filter = (ActorKindFilter, filters.CreatedFilter)
     list_filter_submit = True
     search_fields = ("=audit_id", "=object_id", "=actor", "=action", "=reason", "=request_id")
-    search_help_text = _("Exact object name or ID, username, credential ID, action, reason or request ID")
+    search_help_text = _("Exact object name or ID, fairness key, username, credential ID, action, reason or request ID")
     unindexed_search = ("=actor", "=action", "=reason", "=request_id")
     indexed_search_label = _("Object, or changes by users and commands")
     # `data["answer"]` is the response of the external service that `lifecycle_app` calls. Only users who may read
@@ -113,6 +116,11 @@ class AuditEntryAdmin(OrbitModelAdmin):
     def shown_object(self, entry: Any) -> str:
         name = entry.object_link or clipped(entry.object_id)
         kind = type_label(entry.object_type)
+        if (key := _fairness_key(entry)) is not None:
+            key_name = (
+                link_to(key_links.page(entry.object_id, key), clipped(key)) if entry.object_link else clipped(key)
+            )
+            name, kind = format_html("{}{}", name, key_name), str(_("Fairness key"))
         return _with_caption(name, f"{kind} · {entry.namespace}" if entry.namespace and entry.shows_namespace else kind)
 
     @admin.display(description=_("Actor"))
@@ -120,12 +128,15 @@ class AuditEntryAdmin(OrbitModelAdmin):
         return _with_caption(entry.actor_link or clipped(entry.actor), entry.get_actor_kind_display())
 
     def indexed_conditions(self, request: HttpRequest, term: str) -> list[Q]:
-        """Adds two kinds of matches to a search: an object's name, and the actor or action of a user or command.
+        """Also matches an object's name, a fairness key, and the actor or action of a user or command.
 
-        The entries of users and commands are few, and the index of actor kinds finds them.
+        The entries of users and commands are few, and the index of actor kinds finds them. A key's entries are among
+        those of its queue.
         """
         by_people = Q(actor_kind__in=[ActorKind.USER, ActorKind.COMMAND]) & (actor_named(term) | Q(action=term))
-        return [*super().indexed_conditions(request, term), by_people, *about_named(request, term)]
+        queue_ids = filter_by_tenant(request, Queue.objects.all(), "application_id").values_list("pk", flat=True)
+        by_key = Q(audit.about_key(term), object_id__in=list(queue_ids))
+        return [*super().indexed_conditions(request, term), by_people, by_key, *about_named(request, term)]
 
     def routes(self) -> list[Route]:
         return [("export/<slug:form>/", require_GET(self.export_view), "tasks_app_auditentry_export")]
@@ -140,6 +151,10 @@ class AuditEntryAdmin(OrbitModelAdmin):
         if not operator.may(Right.READ_PAYLOAD):
             rows = ({**row, "data": with_member_hidden(row["data"], self.payload_members["data"])} for row in rows)
         return export.download(rows, EXPORTED_COLUMNS, name="orbit-audit", file_format=form)
+
+
+def _fairness_key(entry: AuditEntry) -> str | None:
+    return json.loads(entry.data).get("key") if entry.object_type == "queue" and entry.data else None
 
 
 def _with_caption(name: str, caption: str) -> str:

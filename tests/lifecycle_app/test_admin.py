@@ -25,6 +25,7 @@ from lifecycle_app.evidence import Kind, with_entry
 from lifecycle_app.models import OperationIntent, StorageNode
 from lifecycle_app.states import DECISIONS, AckResult, Decision, IntentState
 from tasks_app.admin.access import NO_TENANT
+from tasks_app.admin.dashboard.index import clear_attention_cache
 from tasks_app.admin.forms.actions import AdminAction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operators import rights
@@ -401,6 +402,17 @@ class TestRetryingADeletion:
         assert self.delete_id in repr(command) and site.shown(GID) == "DELETE_PENDING"
         entry = AuditEntry.objects.get(action="operation.retry_delete")
         assert (entry.actor, entry.reason) == (operator.username, "The disk is back")
+
+    def test_it_needs_attention_until_it_is_retried(self, site: Site, client: Client):
+        site.submitted(GID + 1), site.delete(GID + 1)
+        clear_attention_cache()
+        (tile,) = client.get("/admin/").context["problems"]
+        assert (tile["title"], tile["count"]) == ("Failed deletions", "1")
+        assert [intent.gid for intent in client.get(tile["address"]).context["cl"].result_list] == [GID]
+
+        client.post(self.address, self.form)
+
+        assert client.get("/admin/").context["problems"] == []
 
     def test_a_repeated_request_is_audited_too(self, site: Site):
         site.delete(GID), site.delete(GID)

@@ -4,6 +4,7 @@ If an index finds at most `INLINE_MAX` rows, the match's condition is the list o
 more rows is *broad*, and the list scans for them. Either way, no match is dropped.
 """
 
+import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
@@ -21,6 +22,7 @@ from tasks_app.fields import AsciiField, as_ascii
 ALL_MODES: Final = "all"
 INLINE_MAX: Final = 5_000
 SPAN_ROWS_MAX: Final = 50_000  # the most rows that are read to find the range of their keys
+_UUID: Final = re.compile(r"[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}", re.ASCII | re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,10 +98,12 @@ class SearchMixin:
         return self._conditions(self._indexed_fields(), term)
 
     def _find_indexed(self, request: HttpRequest, rows: QuerySet[Any], term: str) -> Match | None:
-        return match_any(self.get_queryset(request), self.indexed_conditions(request, term))
+        conditions = [condition for text in _spellings(term) for condition in self.indexed_conditions(request, text)]
+        return match_any(self.get_queryset(request), conditions)
 
     def _find_unindexed(self, request: HttpRequest, rows: QuerySet[Any], term: str) -> Match | None:
-        conditions = self._conditions(self.unindexed_search, term)
+        fields = self.unindexed_search
+        conditions = [condition for text in _spellings(term) for condition in self._conditions(fields, text)]
         return Match(Q(*conditions, _connector=Q.OR)) if conditions else None
 
     def _indexed_fields(self) -> list[str]:
@@ -121,6 +125,16 @@ class SearchMixin:
             lookup = f"{path}__startswith" if kind == "^" else path
             conditions.append(actor_named(value) if lookup == "actor" else Q((lookup, value)))
         return conditions
+
+
+def as_id(term: str) -> str | None:
+    """Returns the ID that the term spells, in either case and with or without a UUID's dashes."""
+    return term.replace("-", "").lower() if _UUID.fullmatch(term) else None
+
+
+def _spellings(term: str) -> list[str]:
+    """The term itself is kept, because a name or a key can look like an ID."""
+    return sorted({term, as_id(term) or term})
 
 
 def _any_of(matches: Sequence[Match]) -> Match:

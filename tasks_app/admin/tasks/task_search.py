@@ -28,7 +28,7 @@ from tasks_app.admin.forms.actions import operator_of_request
 from tasks_app.admin.lists import filters, json_search
 from tasks_app.admin.lists.json_search import json_contains, payload_contains, value_contains
 from tasks_app.admin.lists.paging import AFTER, BEFORE, SEARCH_MODE, KeysetChangeList, scan_of
-from tasks_app.admin.lists.search import ALL_MODES, Match, SearchMode, few_values, match_any, span_of
+from tasks_app.admin.lists.search import ALL_MODES, Match, SearchMode, as_id, few_values, match_any, span_of
 from tasks_app.admin.tasks.sequences import SEQUENCE_MODE, places
 from tasks_app.admin.tasks.task_filters import (
     CreatedBeforeFilter,
@@ -120,11 +120,11 @@ def _by_id_or_key(request: HttpRequest, rows: QuerySet[Task], term: str) -> Matc
             scan_of(request).notes.append(gettext("To include the ended tasks of this sequence, search by “Sequence”."))
     visible = filter_by_tenant(request, Task.objects.all(), "namespace_id")
     by_id = None
-    if is_id(term):
-        of_attempt = Attempt.objects.filter(attempt_id=term).values_list("task_id", flat=True)
+    if wanted_id := as_id(term):
+        of_attempt = Attempt.objects.filter(attempt_id=wanted_id).values_list("task_id", flat=True)
         # A call that joined an existing task through a unique key has its own reference, which leads to that task.
-        joined = JoinedCall.objects.filter(reference=term).values_list("task_id", flat=True)
-        of_id = [Q(pk__in=[term, *of_attempt.union(joined)]), Q(reference=term, namespace_id__in=namespaces)]
+        joined = JoinedCall.objects.filter(reference=wanted_id).values_list("task_id", flat=True)
+        of_id = [Q(pk__in=[wanted_id, *of_attempt.union(joined)]), Q(reference=wanted_id, namespace_id__in=namespaces)]
         if by_id := match_any(visible, of_id):
             conditions.append(by_id.condition)
     of_fairness_key = tasks_with_fairness_key(request, term)
@@ -183,7 +183,7 @@ def _by_unique_key(request: HttpRequest, rows: QuerySet[Task], term: str) -> Mat
 
 
 def _by_short_id(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
-    short_id = _SHORT_ID.fullmatch(term)
+    short_id = _SHORT_ID.fullmatch(term.lower())
     return Match(Q(task_id__endswith=short_id[1])) if short_id else None
 
 
@@ -193,6 +193,8 @@ def _by_key_prefix(request: HttpRequest, rows: QuerySet[Task], term: str) -> Mat
     If neither the records nor the filtered tasks are few, the list scans, and `in_range` reads only the records that
     were created at about the same time as the tasks being scanned.
     """
+    if as_id(term) and not _records_with_prefix(request, term).exists():
+        term = term.lower()  # The key of a Celery task begins with its ID, which Celery writes in lower case.
     records = _records_with_prefix(request, term)
     task_ids = few_values(records, "task_id")
     if task_ids is not None:

@@ -22,6 +22,7 @@ from django.db import IntegrityError
 from tasks_app.databases import crash_points, dialect
 from tasks_app.databases.dialect import insert_statement
 from tasks_app.databases.transactions import Tx, reading, run_transaction, violated
+from tasks_app.domain import audit
 from tasks_app.domain.audit import SYSTEM, Actor
 from tasks_app.domain.core.submission.submission import Accepted, IfHeld, Submission, accept
 from tasks_app.domain.merging.unique_keys import UniqueKeyHeld
@@ -321,7 +322,7 @@ def trigger(
             action=Action.PLANS_MANAGE,
             plan_id=plan_id,
             traceparent=traceparent,
-            before_insert=partial(_record_triggered, plan),
+            before_insert=partial(_record_triggered, plan, actor or principal.actor),
         )
         try:
             return accept(principal, submission)
@@ -330,7 +331,7 @@ def trigger(
     raise Unavailable()
 
 
-def _record_triggered(plan: Plan, tx: Tx, task: TaskView) -> None:
+def _record_triggered(plan: Plan, actor: Actor, tx: Tx, task: TaskView) -> None:
     current = Plan.objects.select_for_update().get(pk=plan.plan_id)
     require_not_deleted(current)
     if current.active_version != plan.active_version:
@@ -340,3 +341,6 @@ def _record_triggered(plan: Plan, tx: Tx, task: TaskView) -> None:
     while PlanFiring.objects.filter(plan=plan, fire_time=to_datetime(at)).exists():
         at += 1
     _insert_fired(tx, plan.plan_id, plan.active_version, at, task)
+    # The submission's own entry is about the task, so a search for the plan would not find it.
+    data = {"task_id": task.task_id}
+    audit.write(tx, actor, "plan.triggered", "plan", plan.plan_id, namespace_id=plan.namespace_id, data=data)

@@ -65,6 +65,16 @@ def test_the_filter_outlasts_an_action_on_one_task(world, operator):
     assert link(done, "Back to the list") == listed
 
 
+def test_the_filter_outlasts_the_tabs_of_a_task(world, operator):
+    parent, listed = world.failed_with_a_queued_child(), f"{TASKS}?attention=DEAD"
+    page = f"{detail(parent)}?_changelist_filters=attention%3DDEAD"
+    links = re.findall(r'href="[^"]*(\?[^"#]*tab=[^"#]*)', text(operator.get(f"{page}&tab=children")))
+    assert len(links) > 4
+
+    for query in links:
+        assert link(operator.get(detail(parent) + html.unescape(query)), "Back to the list") == listed
+
+
 def test_the_filter_outlasts_a_bulk_action(world, operator):
     ready, listed = world.ready(), f"{TASKS}?urgency=0"
     checked = operator.post(listed, {"action": "cancel_selected", "_selected_action": [ready.pk]})["Location"]

@@ -202,7 +202,14 @@ class TestUsers:
 
 class TestMenu:
     OPTIONAL = {"Fairness keys", "Resource keys", "Webhooks", "Bulk operations"}
-    HIDDEN = {"Share per application", "Applications", "Namespaces", "Operation intents", "Storage nodes"}
+    HIDDEN = {
+        "Share per application",
+        "Applications",
+        "Namespaces",
+        "Operation intents",
+        "Storage nodes",
+        "Weekly usage",
+    }
 
     def menu(self, client: Client) -> set[str]:
         groups = client.get(TASKS).context["sidebar_navigation"]
@@ -244,7 +251,8 @@ class TestBulkOperations:
         page = kept(Project(), confirmation())
         Project(role=Role.VIEWER).get(TASKS)
         assert self.replays() == 0 and BulkOperation.objects.get().is_denied
-        Project(role=Role.OPERATOR).post(page)
+        restored = Project(role=Role.OPERATOR)
+        restored.post(page, button(restored, page))
         assert self.replays() == 1
 
     def test_one_continues_without_its_user_and_a_viewer_cannot_stop_it(self, world: World):

@@ -118,9 +118,9 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
         self, request: HttpRequest, queryset: QuerySet[OutboxEntry], search_term: str
     ) -> tuple[QuerySet[OutboxEntry], bool]:
         matches, may_have_duplicates = super().get_search_results(request, queryset, search_term)
-        reference = search_term.strip().lower()
+        reference = outbox_list.id_spelling(search_term)
         if is_id(reference):
-            matches |= queryset & outbox.with_reference(reference)
+            matches |= queryset & outbox.with_reference(reference) | queryset.filter(task_id=reference)
         return matches, may_have_duplicates
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:

@@ -175,7 +175,9 @@ class OutboxChangeList(ChangeList):
     @property
     def _matched_unique_calls(self) -> list[OutboxEntry]:
         """The entries that were found by their task's ID, if the task is unique and so may have further entries."""
-        return [entry for entry in self._exact_matches if entry.task_id == self._term.lower() and is_unique_call(entry)]
+        return [
+            entry for entry in self._exact_matches if entry.task_id == id_spelling(self._term) and is_unique_call(entry)
+        ]
 
     @cached_property
     def _part(self) -> Scope:
@@ -259,10 +261,15 @@ def in_state(state: str) -> QuerySet[OutboxEntry]:
     return all_entries().filter(state=state).order_by("next_attempt_at", "id")
 
 
+def id_spelling(term: str) -> str:
+    """Return a search term as IDs are stored, because other tools print them in upper case or with dashes."""
+    return term.strip().replace("-", "").lower()
+
+
 def exact_matches(term: str) -> list[OutboxEntry]:
     """Return the entries whose idempotency key, reference or task ID is `term`."""
     matches = list(all_entries().filter(key_digest=outbox.digest_of(term)))
-    identifier = term.lower()
+    identifier = id_spelling(term)
     if is_id(identifier):
         matches += outbox.with_reference(identifier)
     if not matches and _TASK_ID.fullmatch(identifier):

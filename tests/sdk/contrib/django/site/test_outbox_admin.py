@@ -1,5 +1,6 @@
 """The states of tasks in the project's list of outbox entries."""
 
+import uuid
 from datetime import timedelta
 from unittest.mock import patch
 
@@ -71,6 +72,7 @@ def test_calls_that_share_a_unique_task_say_so(orbit, entries, admin_client):
 
     assert admin_client.get(ENTRIES).text.count("Shared by") == 2
     assert admin_client.get(ENTRIES, {"q": reference_of("joined")}).text.count(link) == 1
+    assert admin_client.get(ENTRIES, {"q": str(uuid.UUID(reference_of("joined"))).upper()}).text.count(link) == 1
     assert link in admin_client.get(f"{ENTRIES}{joined.pk}/change/").text
 
 

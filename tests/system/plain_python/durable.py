@@ -96,6 +96,7 @@ class Worker:
         self._program = program
         self._code = compile(program.text, "<program>", "exec")
         self._function = None
+        self._signal = None
         self._interruptions = list(scenario.interruptions)
         self._moments = 0
         self._is_draining = False
@@ -382,15 +383,22 @@ class Context:
                 return await function(*args)
 
         runner = self._context.using(**self._options) if self._options else self._context
-        result = runner.step(name, acall if inspect.iscoroutinefunction(function) else call, *args)
-        return self._await_step(name, result) if inspect.iscoroutine(result) else result
+        with self._noting_interruption(run):
+            result = runner.step(name, acall if inspect.iscoroutinefunction(function) else call, *args)
+        return self._await_step(run, result) if inspect.iscoroutine(result) else result
 
-    async def _await_step(self, name, step):
-        try:
+    async def _await_step(self, run, step):
+        with self._noting_interruption(run):
             return await step
-        except asyncio.CancelledError:
-            if name in self._worker.unrecorded:
-                self._worker.unrecorded[name].is_interrupted = True
+
+    @contextmanager
+    def _noting_interruption(self, run):
+        """A step can be interrupted although its function has returned."""
+        try:
+            yield
+        except BaseException as error:
+            if not isinstance(error, Exception) and run in self._worker.unrecorded.values():
+                run.is_interrupted = True
             raise
 
     def sleep(self, name, seconds):

@@ -72,7 +72,7 @@ class _Verdict:
         return None
 
     def needless_stop(self):
-        history = self._history
+        history, features = self._history, self._program.features
         match history.ending.code:
             case "STEP_CHANGED":
                 has_reason = history.has_changed_data
@@ -81,9 +81,10 @@ class _Verdict:
             case "WORKER_LOST":
                 has_reason = CRASH in history.interruptions
             case _:
-                # A crash can also come after a once step was announced, but before its function was called.
-                may_have_begun = "once" in self._program.features and CRASH in history.interruptions
-                has_reason = may_have_begun or any(run.is_once and run.is_interrupted for run in history.runs)
+                # Python cancels a branch if another one fails.
+                has_failure = any(True in answers for answers in history.failures.values())
+                may_cancel = (has_failure or "failing child" in features) and features & {"gather", "TaskGroup"}
+                has_reason = "once" in features and (CRASH in history.interruptions or may_cancel)
         return None if has_reason else self._finding("needless stop", "nothing gives the workflow a reason to stop")
 
     def repeat_before_stop(self):
@@ -135,15 +136,17 @@ class _Verdict:
     def disorder(self, run):
         if self._history.has_changed_answers:  # Earlier attempts have then taken another path.
             return None
-        times = {}
+        # A call takes effect the first time that it returns. Work takes effect each time, and the last one counts.
+        first, effective = {}, {}
         for time, event in enumerate(self._history.events):
             if event.kind != CALL or event.has_returned:
-                times.setdefault(event.label, time)
+                first.setdefault(event.label, time)
+                effective[event.label] = time if event.kind == WORK else first[event.label]
         counts = Counter(happening.label for happening in run.happenings)
         certain = [one for one in run.happenings if counts[one.label] == 1 and not one.is_optional]
         for later in certain:
             for earlier in certain:
-                is_early = times.get(later.label, inf) < times.get(earlier.label, inf)
+                is_early = effective.get(later.label, inf) < first.get(earlier.label, inf)
                 if later.is_effect and earlier in later.after and is_early:
                     return self._finding("out of order", f"{later.label} comes after {earlier.label}")
         return None

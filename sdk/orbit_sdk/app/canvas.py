@@ -145,7 +145,15 @@ class Flow:
             with_start_time(base, delay, run_after), options, NO_PARAMETERS, sending.tenants().current_scope()
         )
         template = builder.template((), {})  # A flow has no arguments for an option's function to read.
-        call = Outgoing(*builder.key((), {}, payload, for_outbox=first.app.config.outbox), template, payload)
+        call_key, is_new = builder.key(
+            template,
+            [_calls_in(flow_json)],
+            {},
+            payload,
+            for_outbox=first.app.config.outbox,
+            is_canceled=lambda key: sending.is_canceled(first.app, key),
+        )
+        call = Outgoing(call_key, is_new, template, payload)
 
         def legacy_forms(key: str, task: SubmitTask) -> list[SubmitTask]:
             """Build what earlier releases sent, so that repeating their call under its key is no conflict."""
@@ -193,6 +201,15 @@ class Flow:
         """
         priorities = [priority_of(task) for task in self.tasks]
         return None if None in priorities else max(priority for priority in priorities if priority is not None)
+
+
+def _calls_in(part: Any) -> Any:
+    """Reduce a flow's JSON to its tasks and their arguments, without the options that a deploy may change."""
+    if isinstance(part, list):
+        return [_calls_in(member) for member in part]
+    if "handler" in part:
+        return [part["handler"], part["args"], part["kwargs"]]
+    return {kind: _calls_in(members) for kind, members in part.items()}
 
 
 def _payload(flow: Mapping[str, Any]) -> dict[str, Any]:

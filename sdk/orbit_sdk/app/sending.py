@@ -8,12 +8,14 @@ from typing import Any, Protocol, TypeVar
 from orbit_sdk.app.app_client import AppClient
 from orbit_sdk.app.handles import Found, FoundHandle, TaskHandle
 from orbit_sdk.client import in_memory
+from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models import workflow_calls
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.states import Policy
 from orbit_sdk.tasks.calls import Definition, Outgoing, Tenants, submit_call, submit_calls
 from orbit_sdk.tasks.named_schedules import ScheduleChange
+from orbit_sdk.tasks.reading import TaskReader
 from orbit_sdk.tasks.schedules import task_name_in_errors
 from orbit_sdk.tasks.submission_rules import check_submission
 from orbit_sdk.worker.project_parts import project_part
@@ -32,6 +34,8 @@ class OutboxWriter(Protocol):
     ) -> list[TaskHandle[Any]]: ...
 
     def find(self, app: AppClient, result_id: str) -> Found: ...
+
+    def is_call_canceled(self, app: AppClient, key: str) -> bool: ...
 
     def write_schedule_change(self, name: str, change: ScheduleChange) -> None: ...
 
@@ -105,10 +109,15 @@ def find(app: AppClient, result_id: str) -> Found:
 
 async def in_thread[T](app: AppClient, function: Callable[[], T]) -> T:
     """Call `function` without blocking the event loop. With the outbox, it runs in Django's database thread."""
-    with workflow_calls.from_coroutine():  # A workflow derives the call's key from the calling coroutine.
-        if app.config.outbox:
-            return await _outbox().in_database_thread(function)
-        return await asyncio.to_thread(function)
+    run = _outbox().in_database_thread if app.config.outbox else asyncio.to_thread
+    return await workflow_calls.from_coroutine(lambda: run(function))
+
+
+def is_canceled(app: AppClient, key: str) -> bool:
+    """Whether the call with this idempotency key was canceled."""
+    if app.config.outbox:
+        return _outbox().is_call_canceled(app, key)
+    return TaskReader(app.client).is_canceled(reference_of(key))
 
 
 def _outbox() -> OutboxWriter:

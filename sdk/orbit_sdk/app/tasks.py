@@ -190,7 +190,14 @@ class AppTask[**P, R](TaskFunction, Schedulable):
     def _outgoing(self, builder: CallBuilder, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Outgoing:
         payload = self.payload(args, kwargs)
         template = builder.template(args, kwargs)
-        key, is_new = builder.key(args, kwargs, payload, for_outbox=self.app.config.outbox)
+        key, is_new = builder.key(
+            template,
+            args,
+            kwargs,
+            payload,
+            for_outbox=self.app.config.outbox,
+            is_canceled=partial(sending.is_canceled, self.app),
+        )
         return Outgoing(key, is_new, template, payload)
 
     def _builder(

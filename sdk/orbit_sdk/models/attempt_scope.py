@@ -6,6 +6,8 @@ submissions, so they carry its fencing token as their restore token.
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import Context
+from typing import Any
 
 from orbit_sdk.models.scope_values import EMPTY, current_scope
 from orbit_sdk.models.scope_values import Scope as Scope
@@ -20,6 +22,15 @@ _RAISED_TOKEN_DIGITS = 16
 
 def current() -> Scope:
     return current_scope.get()
+
+
+def of(context: Context) -> Scope:
+    return context.get(current_scope, EMPTY)
+
+
+def update(**values: Any) -> None:
+    """Change the scope until the end of the enclosing `entered` block."""
+    current_scope.set(current()._replace(**values))
 
 
 def begin(fencing_token: str, origin: str | None) -> None:

@@ -34,6 +34,8 @@ class Scope(NamedTuple):
     defer_child: Callable[[str, Any], Any] | None = None
     mask: Callable[[str], str] | None = None  # removes the arguments of a sensitive task from a text
     workflow_caller: Any = None  # derives the keys of a workflow's calls
+    follows: str = ""  # the name of the last step or wait that this branch of a workflow has begun
+    is_suspended: bool = False  # This branch has received the exception of a wait.
     tenancy: Tenancy | None = None
     default_tenant: str | None = None  # for the calls that are made while the project has activated none
     is_in_shareable_thread: bool = False  # The attempt has started this thread, which may later serve other tasks.

@@ -97,13 +97,35 @@ class CallBuilder:
         self._shared_template: SubmitTask | None = None
 
     def key(
-        self, args: Sequence[Any], kwargs: Mapping[str, Any], content: object, *, for_outbox: bool
+        self,
+        template: SubmitTask,
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+        content: object,
+        *,
+        for_outbox: bool,
+        is_canceled: Callable[[str], bool],
     ) -> tuple[str, bool]:
-        """Return the idempotency key, and whether it is random. A workflow may derive the key from `content`."""
-        given = self._scope.idempotency_key(self._options.key_for(args, kwargs, self._parameters))
-        repeatable = given or workflow_calls.next_key(self._base.handler, content)
-        if repeatable is not None:
-            return repeatable, False
+        """Return the idempotency key, and whether it is random. Only a workflow needs `content` and `is_canceled`."""
+        key = self._scope.idempotency_key(self._options.key_for(args, kwargs, self._parameters))
+        workflow = workflow_calls.current()
+        if workflow is not None:
+            call = workflow_calls.Call(
+                task=template.handler,
+                args=args,
+                kwargs=kwargs,
+                key_content=content,
+                tenancy=self._scope,
+                is_sensitive=template.sensitive,
+                aliases=self._options.aliases or (),
+                key=key,
+                tags=template.tags,
+                is_merged=template.debounce is not None or template.unique_key is not None,
+                is_canceled=is_canceled,
+            )
+            key = workflow.key_for(call)
+        if key is not None:
+            return key, False
         return new_outbox_key() if for_outbox else new_direct_key(), True
 
     def template(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> SubmitTask:
@@ -148,12 +170,13 @@ def _submit(client: OrbitClient, item: BatchItem, definition: Definition, second
 
 def for_each_call[T](calls: Calls, prepare: Callable[[Sequence[Any], Mapping[str, Any]], T]) -> list[T]:
     prepared = []
-    for index, call in enumerate(calls):
-        try:
-            prepared.append(prepare(*_arguments(call)))
-        except Exception as error:
-            prefix_call_index(error, index)
-            raise
+    with workflow_calls.together():
+        for index, call in enumerate(calls):
+            try:
+                prepared.append(prepare(*_arguments(call)))
+            except Exception as error:
+                prefix_call_index(error, index)
+                raise
     return prepared
 
 

@@ -5,7 +5,7 @@ import hashlib
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, NamedTuple, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, Self, TypeVar
 
 from orbit_sdk.contract.limits import SIGNAL_NAME_LENGTH_MAX, SIGNAL_PAYLOAD_BYTES_MAX
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode_text
@@ -18,6 +18,7 @@ from orbit_sdk.errors import (
     InvalidRequest,
     RevisionConflict,
 )
+from orbit_sdk.models import workflow_calls
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.models.waits import WaitingFor
 from orbit_sdk.states import TaskState
@@ -62,6 +63,11 @@ class Control(Protocol):
 class Controls:
     __slots__ = ()
 
+    if TYPE_CHECKING:
+
+        @property
+        def id(self) -> str: ...
+
     def _control(self) -> Control:
         raise NotImplementedError
 
@@ -88,7 +94,7 @@ class Controls:
         if not isinstance(children, bool | None):
             raise InvalidRequest("children", "must be True or False")
         check_reason(reason)
-        return self._control().cancel(reason, children=children)
+        return workflow_calls.cancel(lambda: self._control().cancel(reason, children=children), target=self.id)
 
     def signal(self, name: str, payload: Any = None) -> None:
         """Send the signal that the task's `wait_for(name)` waits for. Repeating the same call has no further effect.
@@ -97,6 +103,7 @@ class Controls:
         task has ended. If Orbit refuses a signal that was stored in the outbox, it is listed in `refusals`.
         """
         _check_signal(name, payload)
+        workflow_calls.check()
         self._control().signal(name, payload)
 
     def replay(self, *, steps: bool = True) -> Self:
@@ -136,11 +143,13 @@ class Controls:
 
     async def acancel(self, reason: str | None = None, *, children: bool | None = None) -> Task | None:
         """The async form of `cancel`."""
-        return await self._in_thread(lambda: self.cancel(reason, children=children))
+        return await workflow_calls.from_coroutine(
+            lambda: self._in_thread(lambda: self.cancel(reason, children=children))
+        )
 
     async def asignal(self, name: str, payload: Any = None) -> None:
         """The async form of `signal`."""
-        await self._in_thread(lambda: self.signal(name, payload))
+        await workflow_calls.from_coroutine(lambda: self._in_thread(lambda: self.signal(name, payload)))
 
     async def areplay(self, *, steps: bool = True) -> Self:
         """The async form of `replay`."""

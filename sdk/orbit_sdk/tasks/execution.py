@@ -19,7 +19,17 @@ from orbit_sdk.worker.handling.atomic import find_completion, require_records
 from orbit_sdk.worker.handling.child_calls import has_separate_transaction
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import EnterMiddleware, Handlers
-from orbit_sdk.worker.outcomes import Died, Fail, HandlerExit, Retry, Suspended, Unknown, leaves_of, prevailing_snooze
+from orbit_sdk.worker.outcomes import (
+    Cancelled,
+    Died,
+    Fail,
+    HandlerExit,
+    Retry,
+    Suspended,
+    Unknown,
+    leaves_of,
+    prevailing_snooze,
+)
 from orbit_sdk.worker.running.django_project import load_django_project
 from orbit_sdk.worker.running.execution import keyed_enqueues
 from orbit_sdk.worker.running.lasting_loop import lasting_loop
@@ -124,16 +134,16 @@ def is_unknown(error: BaseException) -> bool:
 def _is_retried(error: BaseException, retry_on: tuple[type[BaseException], ...] | None) -> bool:
     """Whether `retry_on` allows a retry, in any retry mode.
 
-    It does not restrict a wait or a `HandlerExit`, such as `Fail` or `Retry`, with which a task sets its own outcome.
+    It does not restrict a wait, a cancel, or a `HandlerExit` such as `Retry`, with which a task sets its own outcome.
     """
     if retry_on is None or isinstance(error, retry_on):
         return True
-    return all(isinstance(leaf, (HandlerExit, Suspended, *retry_on)) for leaf in leaves_of(error))
+    return all(isinstance(leaf, (HandlerExit, Cancelled, Suspended, *retry_on)) for leaf in leaves_of(error))
 
 
 def _requests_retry(error: BaseException, retry_on: tuple[type[BaseException], ...]) -> bool:
     """Whether the error causes a retry in the mode ON_REQUEST."""
-    if isinstance(error, HandlerExit):
+    if isinstance(error, HandlerExit | Cancelled):
         return isinstance(error, Retry)
     # A group counts as one exception if `retry_on` lists the group's own class.
     if isinstance(error, BaseExceptionGroup) and not issubclass(type(error), retry_on):

@@ -12,6 +12,7 @@ from orbit_sdk.encoding.jsoncodec import InvalidJson, encode
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.encoding.wire import post, without_none
 from orbit_sdk.errors import ConfigError, InvalidRequest, NotFound
+from orbit_sdk.models import workflow_calls
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.tasks.schedule_option import Schedule
@@ -40,10 +41,12 @@ class Schedulable:
         With the outbox, the change commits with the current transaction, and a relay delivers it. Without it, the call
         raises ConnectionLost if Orbit does not respond, and FailedPrecondition at an operator's limit of schedules.
         """
+        workflow_calls.check()
         self._change_schedule(name, Schedule(name, when, args=args, kwargs=kwargs, timezone=timezone))
 
     def delete_schedule(self, name: str) -> None:
         """Delete this task's schedule `name`, if it exists. The request is sent like that of `set_schedule`."""
+        workflow_calls.check()
         self._change_schedule(checked_name(name, "a schedule's name"), None)
 
     async def aset_schedule(

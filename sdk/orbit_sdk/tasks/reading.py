@@ -37,6 +37,15 @@ class TaskReader:
         """Like `task`, but with `waiting` even in a subclass."""
         return self.client.get_task(task_id)
 
+    def is_canceled(self, task_id: str, *, has_unsent_cancel: bool = False) -> bool:
+        """Whether the task exists, and a cancel has ended it or is about to."""
+        try:
+            task = self.task(task_id)
+        except NotFound:
+            return False
+        is_stopping = task.state in CANCELABLE and (task.cancel_requested or has_unsent_cancel)
+        return is_stopping or task.state is TaskState.CANCELED
+
     def attempts(self, task_id: str) -> list[Attempt]:
         """The task's attempts, oldest first."""
         return list(self.client.task_attempts(task_id, page_size=PAGE_LIMIT_MAX))

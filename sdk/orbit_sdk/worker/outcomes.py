@@ -19,6 +19,7 @@ from orbit_sdk.picklable import PicklableException
 lazy from orbit_sdk.contract import worker_frames as frames
 lazy from orbit_sdk.worker.reporting.masking.scopes import masked, masked_json
 
+STEP_CHANGED = "STEP_CHANGED"  # the code of a workflow that does not repeat what an earlier attempt has recorded
 _RETRY_REQUESTED = "the handler requested a retry"
 # How deeply a result and the details of an error are nested in a `finish` message. These levels count toward the limit
 # on the depth of JSON.
@@ -147,8 +148,11 @@ class Died(BaseException):
     """Simulates a worker crash in a test. It is not a SystemExit, which cannot be caught from an event loop."""
 
 
-class Cancelled(HandlerExit):
-    """The attempt stopped on request. Raised by `ctx.raise_if_cancelled()`."""
+class Cancelled(PicklableException):
+    """The attempt stopped on request. Raised by `ctx.raise_if_cancelled()`, and by new work of a canceled workflow.
+
+    This is not an Exception subclass, so `except Exception` does not take it for a failure.
+    """
 
     def __init__(self, reason: str = "") -> None:
         self.reason = reason

@@ -105,6 +105,9 @@ class Records:
         # later attempt must submit those again. Edited input may lead to other children.
         if edits != NO_EDITS:
             discarded += [step for step in self.all if step_records.is_branch_child(step.name)]
+        # Without their records, the calls of other tasks match by their keys alone, whatever their arguments now are.
+        if edits != NO_EDITS or any(step.state == StepState.DONE and step.decided_by for step in self.all):
+            discarded += [step for step in self.all if step_records.is_call_record(step.name)]
         # A once-only step, which has `begun_at`, is never discarded.
         discarded_names = {step.name for step in discarded if step.begun_at is None}
         return [step for step in self.all if step.name not in discarded_names]

@@ -11,6 +11,7 @@
     part N of gather DIGEST   the children that a gather submitted before it waited for room or was interrupted
     loose match of gather DIGEST          a later attempt reused its children, despite other UUIDs or timestamps
     child DIGEST of a branch              the task published a child from a thread or an asyncio task
+    orbit:calls:ID                        calls of other tasks that the task has made between its steps
     exception N of step DIGEST            {"step": ..., "exception": ...}, which the task caught
     exception N of step DIGEST:released   that exception ended an attempt after all, so the step can run again
     try N of step DIGEST                  a step with its own retries failed; the attempt has the error
@@ -33,6 +34,7 @@ from typing import Final
 from django.db.models import Case, F, Q, QuerySet, TextField, When
 from django.db.models.functions import Substr
 
+from tasks_app.contract.limits import CALLS_PREFIX
 from tasks_app.limits import SIGNAL_PREFIX
 from tasks_app.models import Step, Task
 from tasks_app.states import StepState, WaitKind
@@ -147,7 +149,7 @@ def decode(steps: Iterable[Step], awaited_signals: Collection[str] = ()) -> list
 
 
 def _is_bookkeeping(name: str) -> bool:
-    tests = (is_result_marker, is_gather_part, is_loose_match, is_failed_try, is_branch_child)
+    tests = (is_result_marker, is_gather_part, is_loose_match, is_failed_try, is_branch_child, is_call_record)
     return any(test(name) for test in tests)
 
 
@@ -165,6 +167,10 @@ def is_loose_match(name: str) -> bool:
 
 def is_branch_child(name: str) -> bool:
     return _BRANCH_CHILD.fullmatch(name) is not None
+
+
+def is_call_record(name: str) -> bool:
+    return name.startswith(CALLS_PREFIX)
 
 
 def is_failed_try(name: str) -> bool:

@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from typing import Final
 
+from tasks_app.contract.limits import CALLS_PREFIX
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.core.records.rows import TaskRow
@@ -29,7 +30,7 @@ UNPAGED_BYTES_MAX: Final = FRAME_BYTES_MAX - 64 * KIB  # of the steps and signal
 
 @dataclass(slots=True)
 class Totals:
-    done: int = 0
+    done: int = 0  # without the records of calls, so that a loop of calls is limited only by their size
     done_bytes: int = 0  # of the results
     signals: int = 0
     signal_bytes: int = 0  # in a frame
@@ -49,7 +50,7 @@ class Totals:
     def status(self) -> Steps:
         if self.open:
             return Steps.OPEN
-        if self.done:
+        if self.done or self.done_bytes:
             return Steps.RECORDED
         return Steps.SIGNALS if self.signals else Steps.NONE
 
@@ -60,7 +61,8 @@ class Totals:
     def add(self, name: str, state: str, size: int, *, times: int = 1) -> None:
         """Counts a record. With `times=-1`, it is taken out again."""
         if state == StepState.DONE:
-            self.done += times
+            if not name.startswith(CALLS_PREFIX):
+                self.done += times
             self.done_bytes += times * size
         elif state == StepState.SIGNAL:
             self.signals += times

@@ -190,7 +190,8 @@ class TaskSteps:
         if size > STEP_VALUE_BYTES_MAX:
             raise StepRefused(LIMIT, f"the result of a step must not exceed {STEP_VALUE_BYTES_MAX} bytes")
         if state in (StepState.OPEN, StepState.DONE):
-            self._require_budget(name, state, int(is_new), added_bytes, is_paged=is_paged)
+            added_steps = int(is_new and not step_records.is_call_record(name))
+            self._require_budget(name, state, added_steps, added_bytes, is_paged=is_paged)
             if not is_paged:
                 self._require_room_in_frame(step_entry_bytes(name, size) if is_new else added_bytes)
         if step is None:

@@ -31,5 +31,5 @@ def test_an_exception_is_stored_and_found_under_its_released_path(path, error):
 
     assert record["classes"][0] == path
     assert getattr(sys.modules[module], name) is type(error)
-    assert isinstance(rebuilt(record), type(error))
+    assert isinstance(rebuilt(record, "step"), type(error))
     assert type(pickle.loads(pickle.dumps(error))) is type(error)

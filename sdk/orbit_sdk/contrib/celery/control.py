@@ -15,6 +15,7 @@ from orbit_sdk.contrib.celery import unsupported
 from orbit_sdk.contrib.celery.broker import SCHEME
 from orbit_sdk.contrib.celery.connections import call_anywhere
 from orbit_sdk.contrib.celery.project import require_django
+from orbit_sdk.models import workflow_calls
 lazy from orbit_sdk.contrib.celery.storage import inspection, revocations  # They need Django's apps.
 
 Replies = list[dict[str, Any]]
@@ -98,7 +99,7 @@ def _revoke(app: Celery, command: str, arguments: dict[str, Any]) -> str:
     if not isinstance(id_or_ids, list | tuple | set):
         id_or_ids = [id_or_ids]
     ids = [str(celery_id) for celery_id in id_or_ids if celery_id is not None]
-    revocations.revoke(app, ids, signal_number)
+    workflow_calls.cancel(lambda: revocations.revoke(app, ids, signal_number), target=" ".join(sorted(ids)))
     return f"tasks {ids} flagged as revoked"
 
 

@@ -26,11 +26,10 @@ from orbit_sdk.models import attempt_scope
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import Accepted, SubmitTask, Task
 from orbit_sdk.worker.databases.django_connections import has_own_transaction
-from orbit_sdk.worker.outcomes import ChildFailed, Fail
+from orbit_sdk.worker.outcomes import STEP_CHANGED, ChildFailed, Fail
 from orbit_sdk.worker.workflows.cancellation import CancelCheck
 from orbit_sdk.worker.workflows.children import ChildKeys, Parent, with_restored_result
 from orbit_sdk.worker.workflows.gathering import Gather
-from orbit_sdk.worker.workflows.journal import STEP_CHANGED
 from orbit_sdk.worker.workflows.steps import Steps
 from orbit_sdk.worker.workflows.work import Call, Work
 
@@ -111,7 +110,7 @@ class _Publication:
     def _move_on(self) -> Work:
         """Record the exceptions of steps that the task has caught, because the child may depend on them."""
         if self.parent._steps is not None:
-            yield from self.parent._steps.move_on()
+            yield from self.parent._steps.move_on(self.check)
 
     def _submit(self, key: str, *, is_derived: bool) -> Work:
         """Send the child, or raise Cancelled if a cancel forbids it."""

@@ -9,6 +9,7 @@ import inspect
 import logging
 import threading
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -30,12 +31,12 @@ from orbit_sdk.worker.handling.atomic import atomic_step
 from orbit_sdk.worker.handling.child_calls import gather_children, has_separate_transaction, publish_child
 from orbit_sdk.worker.handling.child_types import apublish_method, child_method, gather_method, publish_method
 from orbit_sdk.worker.handling.logs import ContextLog
-from orbit_sdk.worker.outcomes import Cancelled, Died, Fail, Suspended, clean_message
+from orbit_sdk.worker.outcomes import STEP_CHANGED, Cancelled, Died, Fail, Suspended, clean_message
 from orbit_sdk.worker.workflows.caller import OfferedTask as OfferedTask
 from orbit_sdk.worker.workflows.cancellation import REQUESTED, CancelCheck, Cancellation
 from orbit_sdk.worker.workflows.children import ChildKeys, TaskDefinition, adopt, build_child
 from orbit_sdk.worker.workflows.children import ChildOptions as ChildOptions
-from orbit_sdk.worker.workflows.journal import STEP_CHANGED
+from orbit_sdk.worker.workflows.enqueues import Enqueues
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
 from orbit_sdk.worker.workflows.step_options import (
     After,
@@ -96,8 +97,7 @@ class Context:
         self._cancellation = Cancellation()  # decides which operations may still begin after a cancel
         self._child_keys = ChildKeys(task.task_id)
         self._conflicts: list[IdempotencyConflict] = []  # raised by calls of `publish` without a key
-        # The handler of a child that `gather` has not received yet, for a warning if the task succeeds without it.
-        self._ungathered: str | None = None
+        self._ungathered: Counter[str] = Counter()  # by handler, the children that `gather` has not received
         self._lock = threading.Lock()
 
     def __repr__(self) -> str:
@@ -215,7 +215,7 @@ class Context:
         copy of that exception without calling the function.
 
         Raises DuplicateStep if this attempt has already used `name`, except for a step that raised an exception.
-        After a cancel, a new step, wait or child raises Cancelled, except while that exception is being handled.
+        After a cancel, a new step, wait, child or call raises Cancelled, except while that exception is being handled.
         """
         refuse_options(name, kwargs)
         result: R = self._step(StepOptions(), name, function, *args, **kwargs)
@@ -253,9 +253,8 @@ class Context:
     def _step(self, options: StepOptions, name: str, function: StepFunction, /, *args: Any, **kwargs: Any) -> Any:
         """Apply the options to the function, and run it as a step."""
         steps = self._require_steps()
-        if isinstance(name, str) and name in steps.done:
-            self._ungathered = None  # No warning: the skipped function may have gathered the child.
-        elif not callable(function):
+        is_recorded = isinstance(name, str) and name in steps.done
+        if not is_recorded and not callable(function):
             raise not_callable(name, function)
         if inspect.iscoroutinefunction(function) and not steps.in_coroutine:
             raise ConfigError(f"step {name!r} is a coroutine function: define the task with `async def` and await it")
@@ -341,9 +340,14 @@ class Context:
 
     def _run(self, work: Work) -> Any:
         """Do the work, or for an async handler return a coroutine that does it."""
-        if not self._require_steps().in_coroutine:
-            return drive(work, perform)
-        return self._coroutine_steps.track(work)
+        steps = self._require_steps()
+        if not steps.in_coroutine:
+            return drive(steps.guarded(work), perform)
+        return self._coroutine_steps.track(steps.guarded(work))
+
+    @cached_property
+    def _enqueues(self) -> Enqueues:
+        return Enqueues(self, self._require_steps(), self._cancellation, self._coroutine_steps)
 
     async def _await_handler[T](self, handler: Awaitable[T]) -> T:
         """Await an async handler and its outstanding steps. Return its result, or raise what ends the attempt."""
@@ -352,6 +356,8 @@ class Context:
             with self._child_keys.in_handler(), self._cancellation.in_event_loop():
                 result = await (handler if self._steps is None else self._steps.await_handler(handler))
         except BaseException as error:
+            if isinstance(error, Suspended):
+                await asyncio.sleep(0)  # The branches that were gathered with one that already waits have yet to begin.
             await self.steps_ended()
             if self._steps is None:
                 raise
@@ -365,8 +371,8 @@ class Context:
             raise
         were_awaited = await self.steps_ended()
         if self._steps is not None:
-            # A step's snooze or backoff ends the attempt, although the handler has returned.
-            suspension = self._steps.snooze or self._steps.tries.backoff
+            # A step's snooze or backoff, or the wait of a branch, ends the attempt although the handler has returned.
+            suspension = self._steps.snooze or self._steps.tries.backoff or self._steps.wait_of_branch()
             if suspension is not None:
                 if self._steps.open_step_error is not None:
                     raise self._steps.open_step_error
@@ -384,15 +390,20 @@ class Context:
         return await self._coroutine_steps.wait_until_ended()
 
     def require_no_wait(self) -> None:
-        """Raise if a handler that has returned had caught the exception that should have ended its attempt."""
-        if self._steps is None:
-            return
-        self._steps.raise_if_handed_back()
-        if self._steps.wait:
-            raise Fail(
-                "WAIT_CAUGHT", "the task caught the exception that suspends it: catch Exception, not BaseException"
-            )
-        self._cancellation.raise_if_ignored()
+        """Raise if a handler has returned although its attempt had to end, or with work left undone."""
+        if self._steps is not None:
+            self._steps.require_no_wait()
+            self._cancellation.raise_if_ignored()
+            self._enqueues.require_unchanged()
+        if self._ungathered:
+            self._require_gathered()
+
+    def _require_gathered(self) -> None:
+        skipped = 0 if self._steps is None else self._steps.skipped_children()
+        if self._ungathered.total() > skipped and self._cancel_reason is None:
+            problem = f"the task returned without gathering its child {min(self._ungathered)}"
+            advice = "pass it to gather(), or use publish() to submit it without waiting"
+            raise Fail("NOT_AWAITED", f"{problem}, and child() alone submits nothing: {advice}")
 
     def _require_steps(self) -> Steps:
         if self._steps is None:
@@ -469,7 +480,8 @@ class Context:
         The `debounce` and `unique` of a task's definition do not apply, because the parent needs this child's result.
         """
         child = build_child(self, handler, payload, options)
-        self._ungathered = child.handler
+        with self._lock:
+            self._ungathered[child.handler] += 1
         return replace(child, debounce=options.get("debounce"), unique_key=None)
 
     @gather_method
@@ -494,7 +506,8 @@ class Context:
         differ: equal children get their own results, and the others get the remaining results in order.
         """
         adopted = adopt(self, children)
-        self._ungathered = None
+        with self._lock:
+            self._ungathered -= Counter(child.handler for child in adopted)
         steps = self._require_steps()
         check = self._cancellation.check_for_caller()
         work = gather_children(self, steps, adopted, check, name, strict=strict, return_exceptions=return_exceptions)

@@ -22,9 +22,10 @@ from orbit_sdk.worker import outcomes
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handler
 from orbit_sdk.worker.handling.logs import writer
-from orbit_sdk.worker.outcomes import Died, HandlerExit, Report, Suspended, Unknown, leaves_of
+from orbit_sdk.worker.outcomes import Cancelled, Died, HandlerExit, Report, Suspended, Unknown, leaves_of
 from orbit_sdk.worker.reporting.observers import errors_printed
 from orbit_sdk.worker.running.thread_calls import awaiting_thread_calls
+from orbit_sdk.worker.workflows.enqueues import BetweenSteps
 
 # An outcome is announced as a function that builds its report, because the worker rarely needs the report that early.
 KnownOutcome = Callable[[], Report | None]
@@ -132,12 +133,6 @@ class _Finisher:
 
     def conclude(self, report: Report, *errors: BaseException) -> Report:
         self.announce(lambda: report)
-        if report.outcome == "SUCCEEDED" and self.context._ungathered is not None:
-            self.context.log.warning(
-                "The child %s was never gathered, and child() alone submits nothing. "
-                "Pass it to gather(), or use publish() to submit it without waiting.",
-                self.context._ungathered,
-            )
         steps = self.context._steps
         step_errors = () if steps is None else steps.errors
         # The context keeps the IdempotencyConflict errors of `ctx.publish` and those of steps, so they are freed too.
@@ -156,7 +151,7 @@ _finisher: contextvars.ContextVar[_Finisher | None] = contextvars.ContextVar("or
 
 
 def _log_error(error: BaseException, context: Context) -> None:
-    if not isinstance(error, HandlerExit | Unknown | Suspended | Died):
+    if not isinstance(error, HandlerExit | Cancelled | Unknown | Suspended | Died):
         context.log.error("the handler raised %s", type(error).__name__, exc_info=error)
     elif isinstance(error, Unknown) and isinstance(error.__cause__, Exception):
         context.log.error("%s left the outcome unknown", type(error.__cause__).__name__, exc_info=error)
@@ -165,7 +160,8 @@ def _log_error(error: BaseException, context: Context) -> None:
 def _exception_to_report(error: BaseException) -> BaseException:
     """Return the exception in a group that decides the outcome, or else `error` itself.
 
-    An unknown outcome or a simulated crash comes first. A group that has only waits counts as one wait.
+    An unknown outcome or a simulated crash comes first. A group that has only waits counts as one wait, and one that
+    has only cancels and waits as a cancel.
     """
     leaves = leaves_of(error)
     for leaf in leaves:
@@ -173,6 +169,8 @@ def _exception_to_report(error: BaseException) -> BaseException:
             return leaf
     if all(isinstance(leaf, Suspended) for leaf in leaves):
         return outcomes.prevailing_snooze(leaves) or leaves[0]
+    if all(isinstance(leaf, Suspended | Cancelled) for leaf in leaves):
+        return next(leaf for leaf in leaves if isinstance(leaf, Cancelled))
     return error
 
 
@@ -262,10 +260,4 @@ def keyed_enqueues(ctx: Context, *, when: bool) -> AbstractContextManager[None]:
     """Give a workflow's `enqueue()` calls idempotency keys, so that later attempts enqueue nothing twice."""
     if not when or ctx._steps is None:
         return nullcontext()
-    workflow = workflow_calls.Workflow(
-        first_task_id=ctx.task.first_task_id or ctx.task.task_id,
-        origin=ctx.task.origin,
-        is_in_branch=ctx._steps.is_in_branch,
-        is_undoing=lambda: ctx._cancellation.check_for_caller().is_undo,
-    )
-    return workflow_calls.keyed(workflow)
+    return workflow_calls.made_by(BetweenSteps(ctx._enqueues))

@@ -25,6 +25,7 @@ from orbit_sdk.worker.reporting.events import logger
 from orbit_sdk.worker.reporting.observers import errors_printed
 from orbit_sdk.worker.running.event_loops import is_in_event_loop
 from orbit_sdk.worker.running.thread_calls import TrackingExecutor
+from orbit_sdk.worker.workflows.suspension import new_task
 
 type Call[T] = Callable[[], Coroutine[Any, Any, T]]
 
@@ -181,7 +182,7 @@ class _LastingLoop:
                     history.blocked_seconds = 0.0
 
     def _create_task(self, loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> asyncio.Task[Any]:
-        task = asyncio.Task(coroutine, loop=loop, **options)
+        task = new_task(coroutine, loop=loop, **options)
         run = _current.get()
         if run is not None:
             self._owners[task] = run

@@ -1,4 +1,4 @@
-"""Keeps a canceled task from beginning a step, a wait or a child, unless that undoes its work.
+"""Keeps a canceled task from beginning a step, a wait, a child or a call, unless that undoes its work.
 
 Work counts as undoing if the task's code has noticed the cancel:
 
@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from orbit_sdk.worker.outcomes import Cancelled
+from orbit_sdk.worker.workflows.suspension import new_task
 
 REQUESTED: Final = "REQUESTED"
 LEASE_LOST: Final = "LEASE_LOST"
@@ -63,7 +64,7 @@ class Cancellation:
 
 @dataclass(frozen=True, slots=True)
 class CancelCheck:
-    """Decides whether one step, wait or child may begin. `is_undo` says that it undoes earlier work."""
+    """Decides whether one step, wait, child or call may begin. `is_undo` says that it undoes earlier work."""
 
     cancellation: Cancellation = field(default_factory=Cancellation)
     is_undo: bool = False
@@ -116,7 +117,7 @@ class _TaskFactory:
 
     def _create(self, loop: asyncio.AbstractEventLoop, coroutine: Any, options: dict[str, Any]) -> Any:
         if self.previous is None:
-            return asyncio.Task(coroutine, loop=loop, **options)
+            return new_task(coroutine, loop=loop, **options)
         return self.previous(loop, coroutine, **options)
 
 

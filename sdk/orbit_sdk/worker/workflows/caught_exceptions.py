@@ -18,7 +18,7 @@ from typing import Any
 
 from orbit_sdk.worker.workflows import step_codec
 from orbit_sdk.worker.workflows.branches import current_task, sibling_tasks
-from orbit_sdk.worker.workflows.exception_records import is_faithful, rebuilt, record_of
+from orbit_sdk.worker.workflows.exception_records import is_faithful, is_outdated, lacks_class, rebuilt, record_of
 
 
 @dataclass(eq=False)
@@ -36,9 +36,6 @@ class _StepException:
     led_to_other_work: bool = False  # The task has since done something other than sleep or try the step again.
     led_to_sleep: bool = False  # The task has since slept, before any other work.
 
-    def is_seen_by_current_branch(self) -> bool:
-        return not self.siblings or current_task() not in self.siblings
-
     def is_commit_outstanding(self) -> bool:
         if self.commit is None:
             return False
@@ -52,6 +49,7 @@ class CaughtExceptions:
         self._raised: list[_StepException] = []
         self._numbers: Counter[str] = Counter()  # how many exceptions of each step this attempt has passed
         self._failures_in_a_row: list[_StepException] = []  # since a step last succeeded
+        self._stand_ins: list[Exception] = []  # copies whose class did not exist
         self._lock = threading.Lock()
 
     def recorded(self, step: str, *, outer_step: str | None, in_branch: Callable[[], bool]) -> Exception | None:
@@ -63,7 +61,9 @@ class CaughtExceptions:
                 if is_released:
                     continue
                 record = step_codec.decode_exception(self._done[name])
-                error = rebuilt(record)
+                error = rebuilt(record, step)
+                if lacks_class(error):
+                    self._stand_ins.append(error)
                 has_lost_data = not is_faithful(error, record)
                 # A branch's exception may have been recorded only because another branch continued, and never handled.
                 may_diverge = has_lost_data and not in_branch()
@@ -87,20 +87,43 @@ class CaughtExceptions:
         `step` is the operation's name if it is a step. The caller must first wait for the returned commits.
         """
         with self._lock:
-            visible_to_branch = [raised for raised in self._raised if raised.is_seen_by_current_branch()]
-            for raised in visible_to_branch:
-                raised.may_diverge = False
+            visible = self._visible_to(current_task())
+            for raised in visible:
                 if is_sleep:
                     if not raised.led_to_other_work:
                         raised.led_to_sleep = True
                 elif step != raised.step:
                     raised.led_to_other_work = True
+            return self._record(visible)
 
-                if not raised.is_recorded:
-                    record = step_codec.encode_exception(raised.step, record_of(raised.error))
-                    raised.commit = self._write(raised.record_name, record)
-                    raised.is_recorded = True
-            return [raised.commit for raised in visible_to_branch if raised.commit and raised.is_commit_outstanding()]
+    def task_calls(self, branch: object) -> list[Future[None]]:
+        """Like `task_continues`, for a call of another task. That may be only an alert, so it is no other work."""
+        with self._lock:
+            return self._record(self._visible_to(branch))
+
+    def _visible_to(self, branch: object) -> list[_StepException]:
+        return [raised for raised in self._raised if branch not in raised.siblings]
+
+    def _record(self, caught: list[_StepException]) -> list[Future[None]]:
+        for raised in caught:
+            raised.may_diverge = False
+            if not raised.is_recorded:
+                record = step_codec.encode_exception(raised.step, record_of(raised.error))
+                raised.commit = self._write(raised.record_name, record)
+                raised.is_recorded = True
+        return [raised.commit for raised in caught if raised.commit and raised.is_commit_outstanding()]
+
+    def records_behind(self, error: BaseException | None) -> list[str]:
+        """Return the names of the records of the steps' exceptions that are `error`, or have led to it."""
+        if error is None:
+            return []
+        error_ids = ids_behind(error)
+        with self._lock:
+            return sorted(raised.record_name for raised in self._raised if id(raised.error) in error_ids)
+
+    def has_outdated_copy(self) -> bool:
+        """Whether the class of a copy was created only after the copy, so that an `except` clause has missed it."""
+        return any(map(is_outdated, self._stand_ins))
 
     @property
     def errors(self) -> list[Exception]:
@@ -171,6 +194,11 @@ def _retried_steps(failures: list[_StepException]) -> set[str]:
         if failure.led_to_sleep:
             slept_after.add(unnumbered)
     return retried
+
+
+def ids_behind(error: BaseException) -> set[int]:
+    """Return the IDs of `error`, of its causes, and of the exceptions that were being handled when it was raised."""
+    return _chain(error, "__cause__") | _chain(error, "__context__")
 
 
 def _chain(error: BaseException, link: str) -> set[int]:

@@ -22,10 +22,10 @@ from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode, encode_text
 from orbit_sdk.encoding.values import marked
 from orbit_sdk.errors import IdempotencyConflict, PayloadTooLarge
 from orbit_sdk.models.tasks import SubmitTask, Task
-from orbit_sdk.worker.outcomes import Fail
+from orbit_sdk.worker.outcomes import STEP_CHANGED, Fail
 from orbit_sdk.worker.workflows import step_codec
 from orbit_sdk.worker.workflows.caller import OfferedTask
-from orbit_sdk.worker.workflows.journal import STEP_CHANGED, Journal
+from orbit_sdk.worker.workflows.journal import Journal
 from orbit_sdk.worker.workflows.publishing import BacklogFull, ChildOutcome
 from orbit_sdk.worker.workflows.records import RecordValues
 from orbit_sdk.worker.workflows.step_codec import Fingerprint, GatherRecord, content_of, positions
@@ -236,6 +236,11 @@ class GatherNames:
         with self._lock:
             unreached = (name for name in self._recorded if name not in self._taken)
             return any(step_codec.is_default_gather_name(name, scope) for name in unreached)
+
+    def count_unreached_children(self) -> int:
+        with self._lock:
+            unreached = [name for name in self._recorded if name not in self._taken]
+        return sum(len(GatherRecord.decode(self._done[name]).task_ids) for name in unreached)
 
     def _numbered_name(self, children: Sequence[SubmitTask], scope: str | None) -> str:
         own_number = self._numbers[scope]

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from typing import Any, Protocol
 
 from orbit_sdk.contract.limits import (
+    CALLS_PREFIX,
     SIGNAL_PREFIX,
     STEP_OVERRUN_BYTES_MAX,
     STEP_RESULTS_BYTES_MAX,
@@ -19,12 +20,11 @@ from orbit_sdk.contract.limits import (
 )
 from orbit_sdk.encoding.jsoncodec import Numbers, encode_text
 from orbit_sdk.encoding.values import marked
-from orbit_sdk.worker.outcomes import Fail
+from orbit_sdk.worker.outcomes import STEP_CHANGED, Fail
 from orbit_sdk.worker.workflows import step_codec
 from orbit_sdk.worker.workflows.records import Record, RecordValues, size_of
 from orbit_sdk.worker.workflows.work import Work
 
-STEP_CHANGED = "STEP_CHANGED"
 _LIMIT = "STEP_LIMIT"
 _TOTAL_RULE = f"the results of a task's steps must not exceed {STEP_RESULTS_BYTES_MAX} bytes in total"
 _RESULT_LEVEL = 4  # How deeply a result is nested in the message `step`: {"items": [{"result": …}]}
@@ -50,6 +50,7 @@ class Journal:
         # The records that count against the limits, including those on their way to Orbit and those of running steps.
         self._sizes = {name: size_of(record.text) for name, record in recorded.items() if self._counts(name)}
         self._bytes = sum(self._sizes.values())
+        self._sizes = {name: size for name, size in self._sizes.items() if not name.startswith(CALLS_PREFIX)}
 
     def _counts(self, name: str) -> bool:
         """Signals do not count. Nor do the outcomes of a gather's children, which Orbit drops to make room."""
@@ -73,10 +74,14 @@ class Journal:
 
     def _write(self, name: str, text: str, size: int, wait: str | None = None) -> Future[None]:
         with self._lock:
-            refusal = self._refusal(f"step {name!r}", size=size, steps=0 if name in self._sizes else 1)
-            if refusal is None and self._counts(name):
-                self._bytes += size - self._sizes.get(name, 0)
-                self._sizes[name] = size
+            if name.startswith(CALLS_PREFIX):  # Only the size of such a record counts.
+                refusal = self._refusal("a call of another task", size=size, steps=0)
+                self._bytes += 0 if refusal else size
+            else:
+                refusal = self._refusal(f"step {name!r}", size=size, steps=0 if name in self._sizes else 1)
+                if refusal is None and self._counts(name):
+                    self._bytes += size - self._sizes.get(name, 0)
+                    self._sizes[name] = size
         if refusal is None:
             return self._report(name, "DONE", text, wait)
         refused: Future[None] = Future()

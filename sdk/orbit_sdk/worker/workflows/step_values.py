@@ -17,8 +17,7 @@ from orbit_sdk.encoding.typed_reading import STANDARD_NAMES, from_json
 from orbit_sdk.encoding.typed_writing import require_round_trip, stored
 from orbit_sdk.encoding.values import annotations_of
 from orbit_sdk.errors import InvalidRequest
-from orbit_sdk.worker.outcomes import Fail
-from orbit_sdk.worker.workflows.journal import STEP_CHANGED
+from orbit_sdk.worker.outcomes import STEP_CHANGED, Fail
 
 # A task's result has the mark "$orbit.typed". Steps use another, so that they can return such a result unchanged.
 _MARK = "$orbit.value"

@@ -22,16 +22,17 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import datetime
 from functools import partial
-from typing import Any, NamedTuple, TypeGuard
+from typing import Any, NamedTuple
 
-from orbit_sdk.contract.limits import SIGNAL_PREFIX
+from orbit_sdk.contract.limits import CALLS_PREFIX, SIGNAL_PREFIX
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.models import workflow_calls
+from orbit_sdk.models import attempt_scope, workflow_calls
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.worker.databases.django_connections import has_own_transaction
 from orbit_sdk.worker.outcomes import (
+    STEP_CHANGED,
     Cancelled,
     ChildFailed,
     DuplicateStep,
@@ -42,13 +43,14 @@ from orbit_sdk.worker.outcomes import (
     Unknown,
     prevailing_snooze,
 )
-from orbit_sdk.worker.workflows import step_codec
+from orbit_sdk.worker.workflows import step_codec, suspension
 from orbit_sdk.worker.workflows.branches import BranchChildren, catch_up, current_task
+from orbit_sdk.worker.workflows.call_records import CallRecords
 from orbit_sdk.worker.workflows.caller import OfferedTask
 from orbit_sdk.worker.workflows.cancellation import NO_CANCEL, CancelCheck
-from orbit_sdk.worker.workflows.caught_exceptions import CaughtExceptions
+from orbit_sdk.worker.workflows.caught_exceptions import CaughtExceptions, ids_behind
 from orbit_sdk.worker.workflows.gathering import Gather, GatherNames, Gathers, children_changed
-from orbit_sdk.worker.workflows.journal import STEP_CHANGED, Journal, ReportStep
+from orbit_sdk.worker.workflows.journal import Journal, ReportStep
 from orbit_sdk.worker.workflows.records import Record
 from orbit_sdk.worker.workflows.step_retries import StepRetry, Tries
 from orbit_sdk.worker.workflows.step_values import invalid_result
@@ -92,6 +94,7 @@ class Steps:
         self._gathers = Gathers(task, self._journal, self._waits, now, numbers)
         self._gather_names = GatherNames(self._journal.done)
         self.branch_children = BranchChildren(self._journal)
+        self.calls = CallRecords(self._journal)
         self._signals = SignalWaits(self._journal, self._waits, now)
         self.tries = Tries(self._journal, now)
         self.done = self._journal.done
@@ -111,6 +114,10 @@ class Steps:
         self._should_hand_back = should_hand_back
         self._hand_back: Suspended | None = None
         self._snoozes: list[Snooze] = []
+        self._change: Fail | None = None  # STEP_CHANGED, which ends the attempt even if the task catches it
+        self._has_own_wait = False  # A wait has raised its exception in the handler itself, and not in a branch.
+        # The steps in which a thread has begun to wait. None stands for the handler.
+        self._waiting_in_threads: set[str | None] = set()
         self._handler_task: asyncio.Task[object] | None = None
         self._handler_thread: int | None = None
         self._running: dict[str, str | None] = {}  # for each running step, the step that called it
@@ -126,7 +133,7 @@ class Steps:
         try:
             return await handler
         except asyncio.CancelledError, BaseExceptionGroup:
-            self.raise_if_handed_back()
+            self.raise_if_ending()
             raise
         finally:
             self._handler_task = None
@@ -143,7 +150,7 @@ class Steps:
     @property
     def errors(self) -> list[BaseException]:
         """The steps' exceptions, whose local variables the worker frees after the attempt."""
-        endings = (*self._snoozes, self.open_step_error, self._hand_back, self.tries.backoff)
+        endings = (*self._snoozes, self.open_step_error, self._hand_back, self.tries.backoff, self._change)
         return [error for error in (*self._caught.errors, *self.tries.final_errors, *endings) if error is not None]
 
     @property
@@ -154,15 +161,16 @@ class Steps:
         return prevailing_snooze(self._snoozes)
 
     def use(self, name: str) -> None:
-        self.raise_if_handed_back()
+        self.raise_if_ending()
         if self.current in self.atomic_names:
             advice = "move it before or after that step"
             raise ConfigError(f"{name!r} cannot be used inside a step with atomic=True: {advice}")
-        if checked_name(name, "a step's name").startswith(SIGNAL_PREFIX):
-            raise ConfigError(f"a step's name must not begin with {SIGNAL_PREFIX!r}")
+        if checked_name(name, "a step's name").startswith((SIGNAL_PREFIX, CALLS_PREFIX)):
+            raise ConfigError(f"a step's name must not begin with {SIGNAL_PREFIX!r} or {CALLS_PREFIX!r}")
         if name in self._used_names:
             raise DuplicateStep(name)
         self._used_names.add(name)
+        attempt_scope.update(follows=name)
 
     def admit(self, check: CancelCheck) -> None:
         """Raise Cancelled if a cancel forbids new work, or if the lease is lost, so that no work could be recorded.
@@ -173,24 +181,98 @@ class Steps:
             check.require_lease()
             check.before_new_work()
 
-    def move_on(self, step: str | None = None, *, is_sleep: bool = False) -> Work:
+    def move_on(self, check: CancelCheck, step: str | None = None, *, is_sleep: bool = False) -> Work:
         """Record the exceptions that the task has caught, before a step, a wait or a child can depend on them.
 
         `step` and `is_sleep` describe the next operation. Sleeping or repeating the failed step is only a retry loop,
         so the exception can still be released if the loop gives up.
         """
-        self.raise_if_handed_back()
-        handled = sys.exception()
-        if self.wait and _is_suspension(handled):
-            raise handled  # This call is in a `finally` block, and must run only after the wait.
+        self.raise_if_ending()
+        self.raise_if_suspended(sys.exception(), check)
         yield from self._caught.task_continues(step, is_sleep=is_sleep)
+        if not self.may_be_in_step and not has_own_transaction():
+            yield from self.calls.write_cancels()
+
+    def before_call(self, handled: BaseException | None, check: CancelCheck, branch: object) -> Work:
+        """Like `move_on`, for the call of another task. The arguments describe the code that makes it."""
+        self.raise_if_ending()
+        self.raise_if_suspended(handled, check)
+        yield from self._caught.task_calls(branch)
+
+    def exception_records(self, handled: BaseException | None) -> list[str]:
+        return self._caught.records_behind(handled)
+
+    def raise_if_suspended(self, handled: BaseException | None, check: CancelCheck) -> None:
+        """Suspend code that unwinds from a wait, or has received its exception. It must run only after the wait."""
+        if self._is_inside_once_step():
+            return
+        # A TaskGroup cancels its other branches when one waits, and so does the end of the attempt.
+        is_stopped_for_wait = isinstance(handled, asyncio.CancelledError) and not check.is_undo
+        if self._has_received_wait() or _is_suspension(handled) or is_stopped_for_wait:
+            self._raise_wait()
+
+    def _has_received_wait(self) -> bool:
+        # Nothing shows which thread has read the outcome of another, so the code that may have started it counts.
+        may_have_joined_thread = self.current in self._waiting_in_threads and not self.is_in_branch()
+        return attempt_scope.current().is_suspended or may_have_joined_thread
+
+    def _raise_wait(self) -> None:
+        self.raise_if_ending()
+        if self.wait:
+            raise self._waits.suspended()
+
+    def guarded(self, work: Work) -> Work:
+        """Do an operation's work, and keep the task from going on if it catches a wait or STEP_CHANGED."""
+        try:
+            return (yield from work)
+        except Suspended:
+            self._has_own_wait |= not self.is_in_branch() and not self._has_received_wait()
+            if self.is_in_branch() and not self.in_coroutine:
+                self._waiting_in_threads.add(workflow_calls.step_name())
+            suspension.mark()
+            raise
+        except Fail as failure:
+            if failure.code == STEP_CHANGED:
+                self.stop(failure)
+            raise
+
+    def stop(self, change: Fail) -> Fail:
+        self._change = self._change or change
+        return change
+
+    def require_no_wait(self) -> None:
+        """Raise for a handler that has returned, although one of its operations has ended the attempt."""
+        self.raise_if_ending()
+        if (wait := self.wait_of_branch()) is not None:
+            raise self.open_step_error or wait
+        if self.wait:
+            advice = "catch Exception, not BaseException"
+            raise Fail("WAIT_CAUGHT", f"the task caught the exception that suspends it: {advice}")
+
+    def wait_of_branch(self) -> Suspended | None:
+        return self._waits.suspended() if self.wait and not self._has_own_wait and self._hand_back is None else None
+
+    def skipped_children(self) -> int:
+        """Return the number of children that earlier attempts gathered inside the steps that this one has skipped."""
+        return self._gather_names.count_unreached_children()
 
     def fail(self, error: BaseException) -> Work:
         """Release the exceptions that led to `error`, which ends the attempt. Return the exception to report."""
+        is_failure = isinstance(error, Exception)
+        if not is_failure and not isinstance(error, Suspended):
+            return error
+        if self._change is not None:
+            return self._change
+        if is_failure and self.open_step_error is None and self._caught.has_outdated_copy():
+            error = self._restart()
+        try:
+            error_ids = ids_behind(error)
+            yield from self.calls.release_handlers(lambda handled: id(handled) in error_ids)
+        except (Fail, Cancelled) as refusal:
+            return refusal
         if isinstance(error, Suspended):
             return (yield from self._suspend(error))
-        if not isinstance(error, Exception) or isinstance(error, Cancelled):
-            return error
+        assert isinstance(error, Exception)  # noqa: S101 (for the type checker)
         diverged_step = self._caught.diverged_step
         if diverged_step is not None:
             return _exception_changed(diverged_step, error)
@@ -264,7 +346,7 @@ class Steps:
         else:
             self.use(name)
         self._calls[name] += 1
-        yield from self.move_on(name)
+        yield from self.move_on(check, name)
 
         outer_step = self.current
         # A branch's exception may be recorded without having been handled, so a branch never counts as diverged.
@@ -289,7 +371,7 @@ class Steps:
                 if (check.refuses or check.cancellation.has_lost_lease) and self._calls[name] > _REFUSALS_MAX:
                     # The task keeps catching Cancelled and calling the step again, and would never stop. So it is
                     # suspended, with a wait that is already over. Orbit ends a canceled task when it waits.
-                    raise self._waits.suspended(until=self._waits.woken_at) from error
+                    raise self._restart() from error
                 raise
             except ChildFailed:  # It has a record of its own.
                 raise
@@ -330,13 +412,12 @@ class Steps:
         """Count the step as running during the block, or hand the task back if a drain asks for that."""
         with self._lock:
             if self._hand_back is None and self._should_hand_back() and self._can_hand_back():
-                # `woken_at` is when this attempt became due, so the wait is over and Orbit queues the task at once.
-                self._hand_back = self._waits.suspended(until=self._waits.woken_at)
+                self._hand_back = self._restart()
                 if self._handler_task is not None and self.is_in_branch():
                     # With `asyncio.gather(…, return_exceptions=True)`, the handler would go on if only this branch
                     # raised.
                     self._handler_task.cancel()
-            self.raise_if_handed_back()
+            self.raise_if_ending()
             self._running[name] = self.current
         try:
             with self._journal.room_for_step(name):
@@ -367,12 +448,16 @@ class Steps:
             return current_task() is not self._handler_task
         return threading.get_ident() != self._handler_thread
 
-    def raise_if_handed_back(self) -> None:
-        """Raise again if the attempt is ending: not only for a hand-back, but also for a step's backoff or snooze.
+    def raise_if_ending(self) -> None:
+        """Raise again if the attempt is ending, for a hand-back, a step's backoff or snooze, or STEP_CHANGED.
 
         Otherwise a `finally` block or another branch could record a cleanup step although the task has only paused. A
         backoff or a snooze does not interrupt a once step, because that would make the task UNKNOWN.
         """
+        if self._change is not None and not self._is_inside_once_step():
+            raise self._change
+        if self._hand_back is None and self._caught.has_outdated_copy():
+            self._hand_back = self._restart()
         backoff = self.tries.backoff
         if backoff is not None and not self._is_inside_once_step():
             raise backoff
@@ -382,10 +467,19 @@ class Steps:
         if snooze is not None and not self._is_inside_once_step():
             raise snooze
 
+    def _restart(self) -> Suspended:
+        # `woken_at` is when this attempt became due, so the wait is over and Orbit queues the task at once.
+        return self._waits.suspended(until=self._waits.woken_at)
+
     def _call(self, name: str, call: _StepCall) -> Work:
         # The function may undo work after a cancel if its step may, and its children are numbered in the step's scope.
-        with _current_step.set((self, name)), call.check.inherited(), workflow_calls.in_step(name):
-            return (yield call.function)
+        own_calls = workflow_calls.in_step(name, is_first_try=self._calls[name] == 1)
+        with _current_step.set((self, name)), call.check.inherited(), own_calls:
+            result = yield call.function
+            # The function has gone on without the outcome of a wait inside it, so its result does not count.
+            if self._has_received_wait() and not self._is_inside_once_step():
+                self._raise_wait()
+            return result
 
     def _run_once_step(
         self, name: str, call: _StepCall, store: Store, refused: tuple[type[BaseException], ...], reconcile: str | None
@@ -449,18 +543,18 @@ class Steps:
     def sleep(self, name: str, seconds: float, check: CancelCheck = NO_CANCEL) -> Work:
         self._use_outside_once_step(name)
         self._refuse_in_transaction(name)
-        yield from self.move_on(is_sleep=True)
+        yield from self.move_on(check, is_sleep=True)
         yield from self._waits.sleep(name, seconds, self._pause, partial(self.admit, check))
 
     def wait_for(self, signals: Sequence[str], seconds: float | None, check: CancelCheck = NO_CANCEL) -> Work:
-        self.raise_if_handed_back()
+        self.raise_if_ending()
         step = self.current
         scope = None if step is None else f"call {self._calls[step]} of {step}"
         name = self._signals.next_name(signals, scope)
         self._use_outside_once_step(name)
         self.use(step_codec.timeout_name(name))  # This reserves the name of the wait's second record.
         self._refuse_in_transaction(name, *map(step_codec.signal_name, signals))
-        yield from self.move_on()
+        yield from self.move_on(check)
         return (yield from self._signals.wait(name, signals, scope, seconds, partial(self.admit, check)))
 
     def name_gather(
@@ -498,13 +592,21 @@ class Steps:
         """
 
         def must_wait() -> bool:
-            self.raise_if_handed_back()
+            self.raise_if_ending()
             self.admit(check)
             return are_behind()
 
         if not (yield from catch_up(must_wait, pause)):
             # If the task waits anyway, the missing branches may have been stopped. The next attempt decides.
             raise self._waits.suspended() if self.wait else error
+
+    def wait_for_calls(
+        self, find_change: Callable[[], Fail | None], check: CancelCheck, pause: Callable[[float], object]
+    ) -> Work:
+        """Like `wait_for_branches`, for a call of another task. `find_change` returns None once that counts as new."""
+        change = find_change()
+        if change is not None:
+            yield from self.guarded(self.wait_for_branches(lambda: find_change() is not None, change, check, pause))
 
     @property
     def may_be_in_step(self) -> bool:
@@ -516,14 +618,14 @@ class Steps:
         self._use_outside_once_step(gather.name)
         self.use(step_codec.outcomes_name(gather.name))  # This reserves the name of the gather's second record.
         self._refuse_in_transaction(gather.name)
-        yield from self.move_on()
+        yield from self.move_on(check)
         return (yield from self._gathers.run(gather, partial(self.admit, check)))
 
     def suspended_until(self, until: datetime) -> Suspended:
         return self._waits.suspended(until=until)
 
 
-def _is_suspension(error: BaseException | None) -> TypeGuard[BaseException]:
+def _is_suspension(error: BaseException | None) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return all(map(_is_suspension, error.exceptions))
     return isinstance(error, Suspended)

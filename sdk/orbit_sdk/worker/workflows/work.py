@@ -5,8 +5,9 @@ It does no I/O itself, but yields a `Call` or a future, which its driver passes 
 
 import asyncio
 import inspect
-from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import Future
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -71,10 +72,16 @@ class CoroutineSteps:
         return coroutine
 
     async def _run_tracked(self, work: Work) -> Any:
+        with self.running():
+            return await adrive(work, aperform)
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Keep the attempt from ending during the block."""
         finished = asyncio.get_running_loop().create_future()
         self._running.add(finished)
         try:
-            return await adrive(work, aperform)
+            yield
         finally:
             self._running.discard(finished)
             finished.set_result(None)

@@ -37,3 +37,14 @@ def test_a_call_stays_single_after_its_outbox_entry_was_pruned(web):
 def test_a_canvas_runs_once_and_keeps_its_ids(web, call):
     values, has_same_ids = web(f"run_workflow({call!r})")
     assert (sorted(values), has_same_ids) == ([0, 1, 1], True)
+
+
+@pytest.mark.parametrize("call", ["delay", "by name", "own id", "chain", "group", "chord"])
+def test_other_arguments_fail_the_workflow(web, call):
+    values, code = web(f"run_workflow({call!r}, varies=True)")
+    assert (2 in values, code) == (False, "STEP_CHANGED")
+
+
+@pytest.mark.parametrize("how", ["tag", "unique", "revoke"])
+def test_a_step_that_runs_again_keeps_its_reminder_and_a_finally_block_waits(web, how):
+    assert sorted(web(f"run_reminding({how!r})")) == ["closed", "reminder", "shipped"]

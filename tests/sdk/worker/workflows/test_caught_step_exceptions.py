@@ -258,7 +258,7 @@ def test_a_later_attempt_gets_a_copy_of_the_exception(error, read):
 def test_a_masked_log_of_an_exception_does_not_change_the_class_of_its_copy(error):
     masked_exc_info(error, lambda text: "***")
 
-    assert type(rebuilt(record_of(error))) is type(error)
+    assert type(rebuilt(record_of(error), "step")) is type(error)
 
 
 def test_a_task_that_needs_more_than_the_copy_fails_and_keeps_its_branch():

@@ -182,8 +182,8 @@ add = App().task(name="add")(lambda one=0, two=0: one + two)
 
 
 def test_an_app_task_takes_its_arguments_in_place_of_the_payload() -> None:
-    run = run_handler(lambda ctx, payload: ctx.child(add, (1, 2)).payload, None)
-    assert run.result == {"args": [1, 2], "kwargs": {}}
+    run = run_handler(lambda ctx, payload: ctx.gather([ctx.child(add, (1, 2))]), None)
+    assert [child.payload for _key, child in run.published] == [{"args": [1, 2], "kwargs": {}}]
 
 
 @pytest.mark.parametrize(

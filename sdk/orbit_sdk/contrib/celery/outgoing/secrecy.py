@@ -31,7 +31,7 @@ def classified(app: Celery, message: Message) -> Message:
     A chain's first message contains the arguments of the later steps, so it is sensitive if any step is. A retry, or a
     replacement from `Task.replace()`, inherits the secrecy of the task that sends it.
     """
-    body = _body_of(message)  # [args, kwargs, the signatures that follow in its chain, chord or callbacks]
+    body = body_of(message)  # [args, kwargs, the signatures that follow in its chain, chord or callbacks]
     signature_arguments, later_steps = list(signatures_in(body[:2])), list(signatures_in(body[2:]))
     continued_request = _continued_request(message)
     inherited_secrecy = (continued_request.get("properties") or {}).get(SECRECY)
@@ -57,7 +57,7 @@ def masking_errors_of(message: Message) -> AbstractContextManager[None]:
     """Mask a sensitive message's arguments in any exception that leaves the block."""
     if message.secrecy != Secrecy.SENSITIVE:
         return nullcontext()
-    body = _body_of(message)
+    body = body_of(message)
     signature_arguments = [[signature.get("args"), signature.get("kwargs")] for signature in signatures_in(body)]
     own_arguments = body[:2]
     return masking_errors([own_arguments, signature_arguments], when=True)
@@ -68,7 +68,7 @@ def passing_on(request: dict[str, Any]) -> AbstractContextManager[object]:
     return _running.set(request)
 
 
-def _body_of(message: Message) -> list[Any]:
+def body_of(message: Message) -> list[Any]:
     """Return the body as it was before serialization, if that is known. Otherwise decode the message."""
     try:
         body = messages.published_body(message.id) or message.as_kombu([message.content_type]).payload

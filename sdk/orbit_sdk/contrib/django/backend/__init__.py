@@ -200,8 +200,7 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
     async def aenqueue(  # type: ignore[override]  # The result is not generic.
         self, task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> OrbitTaskResult:
-        with workflow_calls.from_coroutine():
-            return await sync_to_async(self.enqueue)(task=task, args=args, kwargs=kwargs)
+        return await workflow_calls.from_coroutine(lambda: sync_to_async(self.enqueue)(task, args, kwargs))
 
     def enqueue_many(self, task: DjangoTask, calls: Calls) -> list[OrbitTaskResult]:
         """Enqueue the task once for each `(args, kwargs)` in `calls`, and return the results in the same order.
@@ -212,8 +211,7 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
         return enqueueing.enqueue_many(self, task, calls)
 
     async def aenqueue_many(self, task: DjangoTask, calls: Calls) -> list[OrbitTaskResult]:
-        with workflow_calls.from_coroutine():
-            return await sync_to_async(self.enqueue_many)(task, calls)
+        return await workflow_calls.from_coroutine(lambda: sync_to_async(self.enqueue_many)(task, calls))
 
     # -- Schedules
 
@@ -288,6 +286,9 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
         """
         tag = self._stored_tag(tag)
         check_reason(reason)
+        workflow_calls.cancel(lambda: self._cancel_tag(tag, reason), target=tag, is_tag=True)
+
+    def _cancel_tag(self, tag: str, reason: str | None) -> None:
         if self.uses_outbox:
             tag_cancels.cancel_all(self.reader, tag, reason, destination_of(self.alias))
         else:
@@ -295,7 +296,7 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
 
     async def acancel_all(self, *, tag: str, reason: str | None = None) -> None:
         """The async form of `cancel_all`."""
-        await sync_to_async(self.cancel_all)(tag=tag, reason=reason)
+        await workflow_calls.from_coroutine(lambda: sync_to_async(self.cancel_all)(tag=tag, reason=reason))
 
     def _stored_tag(self, tag: str) -> str:
         """Return the tag in the form that the current tenant's tasks have. Raises ConfigError."""

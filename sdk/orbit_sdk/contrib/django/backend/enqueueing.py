@@ -25,6 +25,7 @@ from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.tasks.submission_rules import check_submission
 from orbit_sdk.worker.reporting.masking.scopes import masking, masking_errors
 lazy from orbit_sdk.contrib.django.outbox.batches import Written, write_call, write_calls
+lazy from orbit_sdk.contrib.django.outbox.controls import is_call_canceled
 lazy from orbit_sdk.contrib.django.outbox.indexes import tags_in
 
 
@@ -81,20 +82,26 @@ class _Calls:
         args, kwargs = result.args, result.kwargs
         submissions.check_arguments(task, self._backend, args, kwargs)
         content = (args, kwargs)  # A workflow may derive the key from it.
-        if as_given.typed and workflow_calls.is_in_workflow():
+        if as_given.typed and workflow_calls.current() is not None:
             content = with_stable_repr(content, (as_given.args, as_given.kwargs))
-        key, is_new = self._builder.key(args, kwargs, content, for_outbox=self._uses_outbox)
+        template = self._builder.template(args, kwargs)
+        if self._uses_outbox and not self._outgoing:  # Later calls differ only in keys, which are checked already.
+            check_submission(template)
+        key, is_new = self._builder.key(
+            template, args, kwargs, content, for_outbox=self._uses_outbox, is_canceled=self._is_canceled
+        )
         reference = reference_of(key) if self._uses_outbox else None
         call = Call(args, kwargs, task.priority, reference)
         # `typed` lists the arguments that are not plain JSON. Only a call that has some must be encoded again.
         payload = (encoded(task, call) if as_given.typed else call).as_payload()
-        template = self._builder.template(args, kwargs)
-        if self._uses_outbox and not self._outgoing:  # Later calls differ only in keys, which are checked already.
-            check_submission(template)
         update_result(result, id=reference or "")  # Without the outbox, `_note_accepted` sets the task's ID.
         building.set_tags(result, template.tags)
         self._outgoing.append(Outgoing(key, is_new, template, payload))
         self.results.append(result)
+
+    def _is_canceled(self, key: str) -> bool:
+        reader = self._backend.reader
+        return is_call_canceled(reader, key) if self._uses_outbox else reader.is_canceled(reference_of(key))
 
     def send_one(self) -> None:
         backend, (call,) = self._backend, self._outgoing

@@ -175,8 +175,7 @@ class OrbitTask(_DeferrableTask, Schedulable):
         return for_each_call(calls, lambda args, kwargs: backend.enqueue(self, list(args), dict(kwargs)))
 
     async def aenqueue_many(self, calls: Calls) -> list[Any]:
-        with workflow_calls.from_coroutine():
-            return await sync_to_async(self.enqueue_many)(calls)
+        return await workflow_calls.from_coroutine(lambda: sync_to_async(self.enqueue_many)(calls))
 
     def _change_schedule(self, name: str, schedule: Schedule | None) -> None:
         """Set a schedule, or delete it for None. Django's backends for tests ignore this, like a declared schedule."""

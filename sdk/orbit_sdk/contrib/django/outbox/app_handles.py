@@ -18,7 +18,7 @@ from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import batches
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.batches import write_call, write_calls
-from orbit_sdk.contrib.django.outbox.controls import OutboxControl
+from orbit_sdk.contrib.django.outbox.controls import OutboxControl, is_call_canceled
 from orbit_sdk.contrib.django.sharing.destinations import destination_of, main_backend
 from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.errors import ApiError, NotFound, OrbitError
@@ -69,6 +69,10 @@ class OutboxHandle(TaskHandle[Any]):
         if entry is None or entry.task_id:
             handle._prunable_at = datetime.now(UTC)
         return Found(handle, task.handler, task.handler_version, task.tags)
+
+    @classmethod
+    def is_call_canceled(cls, app: AppClient, key: str) -> bool:
+        return is_call_canceled(cls(app, reference_of(key))._reader(), key)
 
     @staticmethod
     def project_client() -> OrbitClient | None:

@@ -328,7 +328,7 @@ def _exception_to_report(error: BaseException, ctx: Context) -> BaseException:
     state = AttemptState(ctx)
     error = state.failure_of(error)
     # The SDK's own exceptions, such as Fail, Retry and Unknown, already say what to report.
-    if isinstance(error, HandlerExit) or is_unknown(error):
+    if isinstance(error, HandlerExit | Cancelled) or is_unknown(error):
         return error
     report = report_of_exception(error, asked_to_stop=False, with_traceback=False)
     details = {"exception_class": class_path(type(error)), "traceback": truncated_traceback(error)}

@@ -133,7 +133,8 @@ def run_call(
     """Run the task, in place of `ImmediateBackend.enqueue`. A call that a workflow repeats gets its first result."""
     backend.validate_task(task)
     results = _workflow_results.get()
-    key = workflow_calls.next_key(task.module_path, (args, kwargs))  # None outside a workflow
+    workflow = workflow_calls.current()
+    key = None if workflow is None else workflow.key_for(_call_of_workflow(backend, task, args, kwargs))
     # The called task runs right here, but its own calls must not count as those of the calling workflow.
     with workflow_calls.unkeyed():
         if results is None or key is None:
@@ -141,6 +142,17 @@ def run_call(
         if key not in results:
             results[key] = _run_new_call(backend, task, args, kwargs)
         return results[key]
+
+
+def _call_of_workflow(
+    backend: ImmediateBackend, task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> workflow_calls.Call:
+    options = options_of(task, backend)
+    is_merged = bool(options.debounce or options.unique)
+    scope = current_scope(backend.options)
+    return workflow_calls.Call(
+        task.module_path, args, kwargs, (args, kwargs), scope, bool(options.sensitive), is_merged=is_merged
+    )
 
 
 def _run_new_call(

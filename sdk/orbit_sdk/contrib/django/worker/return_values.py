@@ -16,8 +16,7 @@ from orbit_sdk.encoding.jsoncodec import DEPTH_MAX
 from orbit_sdk.encoding.typed_marks import is_wrapped
 from orbit_sdk.encoding.values import marked
 from orbit_sdk.tasks.call_types import CallTypes
-from orbit_sdk.worker.outcomes import Fail, report_of_result
-from orbit_sdk.worker.workflows.journal import STEP_CHANGED
+from orbit_sdk.worker.outcomes import STEP_CHANGED, Fail, report_of_result
 from orbit_sdk.worker.workflows.step_values import StepValues, invalid_result
 
 _MARK = "$orbit.result"

@@ -48,21 +48,69 @@ def task_ids(result):
 
 
 @django_task(takes_context=True, steps=True)
-def sleeping(context, call):
-    ids_for_caller.update(task_ids(CALLS[call](context.attempt)))
+def sleeping(context, call, varies):
+    ids_for_caller.update(task_ids(CALLS[call](context.attempt if varies or call == "interrupted" else 1)))
     for number in range(3):
         context.sleep(f"pause {number}", 60)
 
 
-def run_workflow(call, prunes=False):
+def run_workflow(call, prunes=False, varies=False):
     """Return the values that the receipts got, and whether the workflow always got the IDs of those that ran."""
     receipts.clear()
     ids_for_caller.clear()
     with orbit_in_memory() as orbit:
-        sleeping.enqueue(call)
+        result = sleeping.enqueue(call, varies)
         for _ in range(6):
             orbit.run_pending()
             orbit.advance(100)
             if prunes:
                 OutboxEntry.objects.all().delete()
+        error = orbit.get_task(result.id).error
+    if error is not None:
+        return [[value for value, _ in receipts], error.code]
     return [[value for value, _ in receipts], ids_for_caller == {task_id for _, task_id in receipts}]
+
+
+@shared_task(orbit={"unique": True, "tags": ["reminder"]})
+def unique_reminder():
+    receipts.append(("reminder", None))
+
+
+@shared_task(orbit={"tags": ["reminder"]})
+def plain_reminder():
+    receipts.append(("reminder", None))
+
+
+reminders = []
+
+
+def remind(how, attempt):
+    if how == "revoke" and reminders:
+        reminders.pop().revoke()
+    elif how != "revoke":
+        reminding.get_backend().cancel_all(tag="reminder")
+    reminders.append((unique_reminder if how == "unique" else plain_reminder).apply_async(countdown=1000))
+    if attempt == 1:
+        raise ValueError
+
+
+@django_task(takes_context=True, steps=True)
+def reminding(context, how):
+    try:
+        context.step("remind", remind, how, context.attempt)
+        context.sleep("pause", 60)
+        send_receipt.delay("shipped")
+    finally:
+        if context.attempt > 1:
+            send_receipt.delay("closed")
+
+
+def run_reminding(how):
+    receipts.clear()
+    reminders.clear()
+    with orbit_in_memory() as orbit:
+        reminding.enqueue(how)
+        for _ in range(15):
+            orbit.run_pending()
+            orbit.advance(100)
+    return [value for value, _ in receipts]

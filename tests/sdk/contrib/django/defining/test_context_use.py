@@ -79,16 +79,15 @@ def gather_in_a_step(context):
 
 
 @pytest.mark.parametrize(
-    ("function", "warnings"),
+    ("function", "state"),
     [
-        (lambda context: context.child(part).handler, 1),
-        (lambda context: context.gather(context.child(part) for _ in range(2)), 0),
-        (gather_in_a_step, 0),
+        (lambda context: context.child(part).handler, "FAILED"),
+        (lambda context: context.gather(context.child(part) for _ in range(2)), "SUCCEEDED"),
+        (gather_in_a_step, "SUCCEEDED"),
     ],
 )
-def test_a_child_that_is_never_gathered_is_reported(run, caplog, function, warnings):
-    assert run(function, steps=True).state == "SUCCEEDED"
-    assert caplog.text.count("part was never gathered") == warnings
+def test_a_child_that_is_never_gathered_fails_its_parent(run, function, state):
+    assert run(function, steps=True).state == state
 
 
 @pytest.mark.parametrize("options", [{"name": "async_job"}, {"atomic": True}])

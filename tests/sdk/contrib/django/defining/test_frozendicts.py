@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 from decimal import Decimal
+from types import SimpleNamespace
 from typing import TypedDict
 from uuid import UUID
 
@@ -160,8 +161,8 @@ def test_unique_keys_are_those_of_release_2(either_kind):
 
 def test_a_workflow_compares_its_calls_as_release_2_did(either_kind, monkeypatch):
     """The text is part of the key of a call in a step or a branch. With another, a resumed workflow would repeat it."""
-    monkeypatch.setattr(workflow_calls, "next_key", lambda name, arguments: SEEN.append(ascii(arguments)))
-    monkeypatch.setattr(workflow_calls, "is_in_workflow", lambda: True)
+    workflow = SimpleNamespace(key_for=lambda call: SEEN.append(ascii(call.key_content)))
+    monkeypatch.setattr(workflow_calls, "current", lambda: workflow)
 
     either_kind.send(either_kind.define(ship), Parcel(frozendict(a=(1, 2.5))))
 

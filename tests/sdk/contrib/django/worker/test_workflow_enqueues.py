@@ -77,20 +77,20 @@ def sleep_three_times(context):
 
 @pytest.mark.smoke
 @pytest.mark.parametrize("sensitive", [False, True])
-def test_a_repeat_returns_the_first_result_whatever_it_passes(orbit, either_way, sensitive):
+def test_a_repeat_returns_the_first_result_whatever_its_options(orbit, either_way, sensitive):
     send, ids = task(receipt, sensitive=sensitive), set()
 
     def body(context):
         queue = "email" if context.attempt % 2 else "default"
         varying = send.using(queue_name=queue, run_after=timezone.now() + timedelta(seconds=1))
-        ids.add(varying.enqueue(f"attempt {context.attempt}").id)
-        ids.update(result.id for result in varying.enqueue_many([([context.attempt * 10], {})] * 2))
+        ids.add(varying.enqueue("single").id)
+        ids.update(result.id for result in varying.enqueue_many([([10], {})] * 2))
         sleep_three_times(context)
 
     start(body)
     run(orbit)
 
-    assert (sorted(sent, key=str), len(ids)) == ([10, 10, "attempt 1"], 3)
+    assert (sorted(sent, key=str), len(ids)) == ([10, 10, "single"], 3)
     assert [(row.state, row.parent_task_id) for row in orbit.list_tasks()] == [("SUCCEEDED", None)] * 4
 
 
@@ -193,7 +193,7 @@ def test_a_call_stays_single_after_its_outbox_entry_was_pruned(orbit):
     send = task(receipt)
 
     def body(context):
-        send.enqueue(context.attempt)
+        send.enqueue(1)
         context.sleep("pause", 60)
 
     start(body)
@@ -251,13 +251,13 @@ def test_timing_does_not_decide_which_call_of_a_branch_is_which(orbit):
                 await asyncio.sleep(0)
             ids.add((name, (await send.aenqueue(name)).id))
 
-        await send.aenqueue(f"attempt {context.attempt}")
+        await send.aenqueue("own")
         await asyncio.gather(branch("a", 2 - context.attempt), branch("b", context.attempt - 1))
         await context.sleep("pause", 60)
 
     start(body)
     run(orbit)
-    assert (sorted(sent), len(ids)) == (["a", "attempt 1", "b"], 2)
+    assert (sorted(sent), len(ids)) == (["a", "b", "own"], 2)
 
 
 def test_calls_from_a_thread_pool_belong_to_their_step(orbit, settings):
@@ -298,17 +298,18 @@ def test_an_app_workflow_makes_each_call_once(orbit, outbox, is_async):
     send = app.task(name="receipt")(receipt)
 
     def blocking(ctx):
-        ids.add(send.apply_async([ctx.attempt], delay=ctx.attempt).id)
-        send.enqueue_many([([ctx.attempt * 10], {})])
-        chain(send.si(ctx.attempt * 100)).apply_async()
+        ids.add(send.apply_async([1], delay=ctx.attempt).id)
+        send.enqueue_many([([10], {})])
+        chain(send.si(100)).apply_async()
         sleep_three_times(ctx)
 
     async def awaiting(ctx):
-        ids.add((await send.adelay(ctx.attempt)).id)
-        await send.aenqueue_many([([ctx.attempt * 10], {}), ([ctx.attempt * 100], {})])
+        ids.add((await send.adelay(1)).id)
+        await send.aenqueue_many([([10], {}), ([100], {})])
         await ctx.sleep("pause", 60)
 
     app.task(name="workflow", steps=True)(awaiting if is_async else blocking).delay()
     orbit.advance(0)
     run(orbit, app)
     assert (sorted(sent), len(ids)) == ([1, 10, 100], 1)
+    assert {row.state for row in orbit.list_tasks()} == {"SUCCEEDED"}

@@ -10,6 +10,7 @@ Workers report these events:
 import json
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import batched
 from operator import attrgetter
 from typing import Any
@@ -43,6 +44,7 @@ CONFLICT, LIMIT = "STEP_CONFLICT", "STEP_LIMIT"  # the codes of StepRefused
 # ends the name of an *outcome copy*, a step that caches the outcomes of a gather's children
 _OUTCOMES_SUFFIX = ":ended"
 _COPIES_PER_READ = 16
+_BATCH_LENGTH_MAX = 3_000_000  # At four bytes for each character, it fits MySQL's `max_allowed_packet` of 16 MiB.
 _UNPAGED = ", unless its worker reads steps in pages, as the latest SDK does"
 FINISHED = (StepState.DONE, StepState.SIGNAL)
 
@@ -56,19 +58,32 @@ class StepRefused(Exception):
 
 
 def record(items: Sequence[StepItem], *, wait: bool = True) -> list[Result]:
-    """Records the events in one transaction. Without `wait`, a task that another transaction has locked is skipped.
+    """Records the events, together if they fit. Without `wait`, a task that another transaction has locked is skipped.
 
     Each answer is RECORDED, ALREADY (a repeat), LOST (the attempt no longer owns the task), LOCKED (skipped) or
     INVALID.
     """
-    if not items:
-        return []
-    results = run_idempotent_transaction(lambda tx: _record_in(tx, items, wait=wait))
-    crash_points.point("step.committed")
+    results: list[Result] = []
+    for part in _within_packet(items):
+        results += run_idempotent_transaction(partial(_record_in, items=part, wait=wait))
+        crash_points.point("step.committed")
     for item, result in zip(items, results, strict=True):
         if result.answer is Answer.RECORDED:
             telemetry.STEPS.labels(event=item.event.value).inc()
     return results
+
+
+def _within_packet(items: Sequence[StepItem]) -> list[list[StepItem]]:
+    parts: list[list[StepItem]] = []
+    length = 0
+    for item in items:
+        added = len(item.result or item.reconcile_call or "")
+        if not parts or length + added > _BATCH_LENGTH_MAX:
+            parts.append([])
+            length = 0
+        parts[-1].append(item)
+        length += added
+    return parts
 
 
 def _record_in(tx: Tx, items: Sequence[StepItem], *, wait: bool) -> list[Result]:

@@ -15,16 +15,15 @@ from types import SimpleNamespace
 from django.utils import timezone
 
 from orbit_sdk.contract.worker_frames import Answer, encode
-from orbit_sdk.encoding.jsoncodec import decode, encode_text
-from orbit_sdk.encoding.values import marked
+from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.worker.handling.context import Context, OfferedTask
 from orbit_sdk.worker.outcomes import Cancelled, Fail, Report, lost
 from orbit_sdk.worker.running.execution import execute
 from orbit_sdk.worker.running.inquiries import find_answer, wait_in_lasting_loop
 from orbit_sdk.worker.session.inquiries import Inquiry
-from orbit_sdk.worker.session.messages import Profile
+from orbit_sdk.worker.session.messages import Profile, read_frame
+from orbit_sdk.worker.session.step_pages import StepPages
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
-from orbit_sdk.worker.workflows.records import Record
 from orbit_sdk.worker.workflows.steps import Steps
 from tasks_app import ids
 from tasks_app.domain.core.claims import claims
@@ -90,6 +89,7 @@ class Worker:
         self._open_session(client.credentials.token, parse_client_message(profile.hello(SLOTS, None)))
 
     def _open_session(self, token, hello):
+        self._kept_steps = {}  # by task; they outlast restores, as in a worker that keeps running
         principal, connection_id = credentials.authenticate(token), ids.new_id(process_now_us())
         opened = sessions.open_session(principal, hello, node_id="node", connection_id=connection_id)
         self._capabilities = opened.capabilities
@@ -106,7 +106,14 @@ class Worker:
             clock=SimpleNamespace(now_us=process_now_us),
             load=UNLOADED,
             principal=principal,
-            starter=Starter(principal.credential_id, opened.session_id, self.name, True, self._inquiries.declarations),
+            starter=Starter(
+                principal.credential_id,
+                opened.session_id,
+                self.name,
+                True,
+                self._inquiries.declarations,
+                reads_pages=True,
+            ),
             accepts_late_results=hello.late_results,
             connection_id=connection_id,
         )
@@ -129,9 +136,17 @@ class Worker:
         return None
 
     def start(self, attempt):
-        answer = self._send("start", attempt.item())
+        kept = self._kept_steps.get(attempt.task_id)
+        item = json.loads(attempt.item()) | ({} if kept is None else {"steps_since": kept.attempt_id})
+        reply = self._exchange("start", json.dumps(item))
+        answer = decode(reply)["items"][0]
         if answer["status"] == "STARTED":
-            self._begin(attempt, answer)
+            (started,) = read_frame(reply).items
+            pages = StepPages(kept if started.only_changes else None)
+            pages.add(started.steps or (), started.steps_cursor)
+            assert pages.cursor is None, "these workflows fit into one page"
+            steps = self._kept_steps[attempt.task_id] = pages.result(started.attempt_id)
+            self._begin(attempt, answer, steps.records)
         else:
             self.attempts.remove(attempt)
         return answer["status"] == "STARTED"
@@ -140,7 +155,7 @@ class Worker:
         self._send("release", attempt.item())
         self.attempts.remove(attempt)
 
-    def _begin(self, attempt, started):
+    def _begin(self, attempt, started, steps=frozendict()):
         task = OfferedTask(attempt.offer["task"])
         attempt.context = Context(
             attempt_id=attempt.offer["attempt_id"],
@@ -150,7 +165,7 @@ class Worker:
         )
         if self._handler_of(attempt.offer["task"]).steps:
             record = partial(self._record_step, attempt)
-            attempt.context._steps = Steps(task, _records(started), record, in_coroutine=False, now=timezone.now)
+            attempt.context._steps = Steps(task, steps, record, in_coroutine=False, now=timezone.now)
         self._note_lease(attempt, started)
 
     def _handler_of(self, task):
@@ -220,9 +235,12 @@ class Worker:
         return decode(_result_of(self._inquiries.reply_to(parse_client_message(frame))))
 
     def _send(self, kind, item):
+        return decode(self._exchange(kind, item))["items"][0]
+
+    def _exchange(self, kind, item):
         message = parse_client_message(f'{{"type":"{kind}","seq":1,"items":[{item}]}}')
         results = _result_of(getattr(self._messages, kind)(message.items))
-        return decode(server_messages.answer(_ANSWERS[kind], re=1, items=results))["items"][0]
+        return server_messages.answer(_ANSWERS[kind], re=1, items=results)
 
 
 def _reason_to_stop(attempt):
@@ -257,11 +275,3 @@ def _result_of(coroutine):
     except StopIteration as stop:
         return stop.value
     raise AssertionError("the server's message handler has waited")
-
-
-def _records(started):
-    done = [step for step in started.get("steps", ()) if step["state"] == "DONE"]
-    return {
-        step["name"]: Record(number, encode_text(marked(step["result"])).encode(), step.get("wait"))
-        for number, step in enumerate(done)
-    }

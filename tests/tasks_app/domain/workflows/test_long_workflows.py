@@ -79,6 +79,12 @@ def test_steps_that_exceed_a_frame_arrive_in_pages_and_in_order(tenant: Tenant, 
     assert all(len(server_messages.answer("fetched", re=1, items=[page])) < FRAME_BYTES_MAX for page in pages[1:])
 
 
+def test_a_batch_of_large_steps_can_exceed_a_packet_of_the_database(workflow: Offer):
+    record(workflow, range(40), text_of(512 * KIB))
+
+    assert Step.objects.count() == 40
+
+
 def test_only_the_running_attempt_can_fetch_a_page(tenant: Tenant, workflow: Offer):
     record(workflow, ["secret"])
     offer, _ = resume(tenant, workflow)

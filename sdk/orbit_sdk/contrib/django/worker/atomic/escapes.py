@@ -35,7 +35,8 @@ _WRITE = re.compile(
 _REPEATABLE_WRITERS = ("logging", "django.core.cache.backends.db")  # modules whose writes do no harm twice
 # The prefixes of the tables for the state of tasks, such as their progress. Of these, only calls are guarded.
 _STATE_TABLES = ("orbit_outbox_", "orbit_celery_", "django_celery_results_")
-_REVOCATIONS = "orbit_celery_revocation"  # Celery's `revoke()` writes no command for a task that is not sent yet.
+_CELERY_CALLS = ("INSERT INTO orbit_celery_delivery", "INSERT INTO orbit_celery_revocation")  # They precede the outbox.
+_SQLITE_WRITE_LOCK = ("BEGIN IMMEDIATE", "BEGIN EXCLUSIVE")
 _CODE = "WRITE_OUTSIDE_TRANSACTION"
 _CALL_IN_OTHER_THREAD = (
     "a call of a task from another thread would be outside the atomic transaction. Make it in the function's own "
@@ -89,19 +90,22 @@ class _Guard:
     def check_statement(self, connection: BaseDatabaseWrapper, sql: str) -> None:
         if connection is self.connection or self._has_ended[0]:
             return
+        is_other_thread = connection.alias == self.connection.alias
+        # The work has SQLite's lock, so this would wait until it fails, and the writes in it would never be seen here.
+        if is_other_thread and sql in _SQLITE_WRITE_LOCK and not _has_repeatable_writer():
+            self._refuse(_OTHER_THREAD.format(write="a transaction", own=connection.alias))
         match = _WRITE.match(sql)
         # Django never opens a durable block itself, so one shows that the project wants a separate commit.
         if not match or is_in_durable_block(connection) or _has_repeatable_writer():
             return
         table = re.sub('["`]', "", match["table"])
-        is_other_thread = connection.alias == self.connection.alias
+        write = " ".join([*match["verb"].split(), table])  # The rest of the statement can contain secrets.
         if not table.startswith(_STATE_TABLES):
             template = _OTHER_THREAD if is_other_thread else _OTHER_DATABASE
-        elif writes_to_outbox(sql) or table == _REVOCATIONS:
+        elif writes_to_outbox(sql) or write in _CELERY_CALLS:
             template = _CALL_IN_OTHER_THREAD if is_other_thread else _CALL_IN_OTHER_DATABASE
         else:
             return
-        write = " ".join([*match["verb"].split(), table])  # The rest of the statement can contain secrets.
         self._refuse(template.format(write=write, own=self.connection.alias, other=connection.alias))
 
     def check_direct_call(self, name: str) -> None:

@@ -108,9 +108,7 @@ def outbox_calls():
 class TestAtomicWork:
     @pytest.mark.parametrize("elsewhere", [in_executor, in_thread, in_multiprocessing_pool, in_event_loop])
     def test_a_call_from_another_thread_is_refused(self, run, elsewhere):
-        calls = outbox_calls()
-        # On SQLite, the others begin a transaction first, and so fail on the work's lock.
-        for call in calls[:1] if connections["default"].vendor == "sqlite" else calls:
+        for call in outbox_calls():
             error = run(lambda ctx, call=call: elsewhere(call)).error
 
             assert (error.code, outbox_rows()) == ("WRITE_OUTSIDE_TRANSACTION", 1), call

@@ -49,6 +49,14 @@ def submission_options(task: Task) -> TaskOptions:
     return options
 
 
+def retries_after_loss(task: Task) -> int | None:
+    """Return `max_retries` if `retry_on_worker_lost` makes it the limit, and no option of Orbit overrides that."""
+    if not getattr(task, "retry_on_worker_lost", False):
+        return None
+    options = options_of(task)
+    return None if options.retry or options.atomic or options.reconcile else task.max_retries
+
+
 def has_safe_policy(options: TaskOptions) -> bool:
     return options.retry is not None and options.retry.mode == RetryMode.SAFE
 

@@ -37,6 +37,11 @@ def send_scenarios(driver: Driver) -> None:
     driver.plan("errback-of-chord-next", errback=[DURABLE])
     send("errback-of-chord", shape="chord", run=[FAIL])
     send("killed", run=[RETRY, DIE])
+    send("lost-no-retry", "lost_0.s()", run=[DIE] * 3)
+    send("lost-late", "late_lost_0.s()", run=[DIE] * 3)
+    send("lost-twice", "lost_1.s()", run=[DIE] * 3)
+    send("lost-after-retry", "lost_1.s()", run=[RETRY, DIE, DIE])
+    send("lost-once", "lost_1.s()", run=[DIE])
     send("late", "late.s()", "before_chord", SUCCESS=[DIE])
     send("committed", shape="chord", on_success=[DIE])
     send("late-committed", "late.s()", on_success=[DIE])
@@ -84,6 +89,17 @@ def driver(idle):
 
 
 class TestWithWorker:
+    @pytest.mark.parametrize(
+        ("name", "runs"), [("lost-no-retry", 1), ("lost-late", 1), ("lost-twice", 2), ("lost-after-retry", 2)]
+    )
+    def test_retry_on_worker_lost_ends_at_max_retries(self, driver, name, runs):
+        assert "WorkerLostError" in driver.result(name, "FAILURE")
+        driver.wait_in_orbit(name, "FAILED")
+        assert driver.visits(name) == runs
+
+    def test_retry_on_worker_lost_uses_the_retries_that_are_left(self, driver):
+        assert (driver.result("lost-once"), driver.visits("lost-once")) == ("value", 2)
+
     @pytest.mark.parametrize("shape", ["chain", "chord"])
     def test_a_recorded_success_continues_the_canvas(self, driver, shape):
         name = f"succeeded-{shape}"

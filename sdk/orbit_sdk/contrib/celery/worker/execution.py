@@ -70,6 +70,8 @@ def _run_request(ctx: Context, options: TaskOptions, request: Request, delivery:
     with _waiting_out_errors(ctx):
         conclusion = _discard_if_revoked(ctx, request, delivery)
         if conclusion is None:
+            conclusion = lost_attempts.fail_after_last_retry(ctx, request, delivery)
+        if conclusion is None:
             _wait_if_early(ctx, request, delivery)
     if conclusion is not None:
         return _report(ctx, conclusion)

@@ -13,13 +13,14 @@ import time
 from datetime import UTC, datetime, timedelta
 
 from celery import Celery, Task
-from celery.exceptions import TimeLimitExceeded
+from celery.exceptions import TimeLimitExceeded, WorkerLostError
+from celery.worker.request import Request
 from django.db import Error as DatabaseError
 
 from orbit_sdk.contrib.celery.connections import ping
 from orbit_sdk.contrib.celery.messages import reference_in
 from orbit_sdk.contrib.celery.models import Delivery, DeliveryState
-from orbit_sdk.contrib.celery.options import has_safe_policy, submission_options
+from orbit_sdk.contrib.celery.options import has_safe_policy, retries_after_loss, submission_options
 from orbit_sdk.contrib.celery.storage import deliveries, revocations, stages
 from orbit_sdk.contrib.celery.storage.statements import read_committed
 from orbit_sdk.contrib.celery.worker import requests
@@ -28,7 +29,7 @@ from orbit_sdk.contrib.django.sharing.pooling import release_connections
 from orbit_sdk.encoding.text_forms import format_instant
 from orbit_sdk.worker.databases.guard import own_statements
 from orbit_sdk.worker.handling.atomic import postponed
-from orbit_sdk.worker.handling.context import Context
+from orbit_sdk.worker.handling.context import AttemptState, Context
 from orbit_sdk.worker.outcomes import Report, Suspended, failure, report_of_exception
 from orbit_sdk.worker.running.pool import Loss, report_of_loss
 from orbit_sdk.worker.session.attempts import Attempt
@@ -129,10 +130,12 @@ def loss_report(
     except DatabaseError as error:
         ctx.log.warning("cannot read how far the task had come: %s", error)
         return report_of_loss(ctx, loss, message)
-    options = submission_options(app.tasks[ctx.task.handler])
+    task = app.tasks[ctx.task.handler]
+    options = submission_options(task)
     # An atomic task is safe to repeat, unless its own `retry` policy says otherwise.
     may_repeat = has_safe_policy(options) or (options.atomic and options.retry is None)
-    repeats_after_shutdown = loss is Loss.INTERRUPTED and may_repeat and options.reconcile is None
+    runs_once = retries_after_loss(task) == 0 and not task.acks_late
+    repeats_after_shutdown = loss is Loss.INTERRUPTED and may_repeat and options.reconcile is None and not runs_once
     # The worker killed the child at the end of a drain, and the task can run again. The child's last statement may
     # still be running, so the task first waits for one lease period. An `exclusive` task cannot wait, because that
     # would free its key.
@@ -145,11 +148,30 @@ def loss_report(
     if not was_running:
         short_wait = postponed(ctx, message)
         return report_of_exception(short_wait, asked_to_stop=False, with_traceback=False)
-    fails_on_death = fails_plain_tasks and is_plain(app.tasks[ctx.task.handler])
+    fails_on_death = fails_plain_tasks and is_plain(task)
     # After a lost lease, the child's death is only a consequence.
     if loss is Loss.DIED and fails_on_death and ctx.cancel_reason != "LEASE_LOST":
         return failure("WORKER_LOST", f"{message}. The task may have taken effect", retryable=True)
     return report_of_loss(ctx, loss, message)
+
+
+def fail_after_last_retry(ctx: Context, request: Request, delivery: Delivery) -> deliveries.Conclusion | None:
+    """Fail a task that has lost its worker, if `retry_on_worker_lost` allows it no further run.
+
+    Its retry policy cannot express that limit, because the task's own retries count towards it too.
+    """
+    retries_max = retries_after_loss(request.task) if delivery.is_repeated else None
+    if retries_max is None:
+        return None
+    attempts = AttemptState(ctx).publisher.client.task_attempts(ctx.task.task_id)
+    losses = [attempt for attempt in attempts if attempt.state == "LOST"]
+    if request.task.acks_late:  # If the whole worker is lost, a broker delivers such a task again, which is no retry.
+        losses = [loss for loss in losses if loss.error and (loss.error.cause or loss.error).code == "PROCESS_DIED"]
+    if not losses or (request.request_dict.get("retries") or 0) + len(losses) <= retries_max:
+        return None
+    error = WorkerLostError("the task has lost its worker, and max_retries is used up. It may have taken effect")
+    requests.fail(request, delivery, error)
+    return requests.failure_of(error)
 
 
 def _requeue(ctx: Context) -> None:

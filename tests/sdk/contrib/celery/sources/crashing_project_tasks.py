@@ -98,11 +98,14 @@ def define(name, **options):
         reach(self.request.id, "run", self)
         return value
 
-    return shared_task(name=name, base=Hooked, bind=True, max_retries=None, **options)(run)
+    return shared_task(name=name, base=Hooked, bind=True, **{"max_retries": None, **options})(run)
 
 
 plain = define("plain")
 late = define("late", acks_late=True)
+lost_0 = define("lost_0", retry_on_worker_lost=True, max_retries=0)
+lost_1 = define("lost_1", retry_on_worker_lost=True, max_retries=1)
+late_lost_0 = define("late_lost_0", retry_on_worker_lost=True, max_retries=0, acks_late=True)
 atomic = define("atomic", orbit={"atomic": True})
 retried = define("retried", orbit={"retry": RetryPolicy.safe(2, initial_backoff_ms=100)})
 unique = define("unique", orbit={"unique": True})

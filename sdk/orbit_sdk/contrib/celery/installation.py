@@ -16,7 +16,7 @@ from kombu.transport import TRANSPORT_ALIASES
 from orbit_sdk.contrib.celery import internals, messages, unsupported
 from orbit_sdk.contrib.celery.broker import SCHEME, uses_orbit
 from orbit_sdk.contrib.celery.logfile import LogFile
-from orbit_sdk.contrib.celery.outgoing import relative_times, workflow_ids
+from orbit_sdk.contrib.celery.outgoing import generators, relative_times, workflow_ids
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.internals.checking import require
 lazy from orbit_sdk.contrib.celery.outgoing import beat, sending
@@ -40,6 +40,7 @@ def install() -> None:
     group.apply_async = _in_batches(group.apply_async)
     workflow_ids.install()
     relative_times.install()
+    generators.install()
     signals.worker_init.connect(_refuse_other_worker)
     signals.beat_init.connect(_prepare_beat)
 

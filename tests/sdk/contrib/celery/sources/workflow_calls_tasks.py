@@ -5,6 +5,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
 
+from celery import chain  # noqa: F401
+
 from orbit_sdk.contrib.django import task as django_task
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.testing import orbit_in_memory
@@ -114,3 +116,67 @@ def run_reminding(how):
             orbit.run_pending()
             orbit.advance(100)
     return [value for value, _ in receipts]
+
+
+stored_rows = []
+
+
+@shared_task
+def store_rows(rows):
+    stored_rows.append(rows)
+
+
+def batches():
+    batch = []
+    for number in range(4):
+        batch.append(number)
+        if len(batch) == 2:
+            yield batch
+            batch.clear()
+
+
+def send_batches(source):
+    eval(source).delay()
+
+
+def stored_by(source, in_workflow):
+    stored_rows.clear()
+    workflow = django_task(steps=True)(send_batches)
+    with orbit_in_memory() as orbit:
+        (workflow.enqueue if in_workflow else send_batches)(source)
+        orbit.run_pending()
+    return sorted(stored_rows)
+
+
+@shared_task(bind=True, orbit={"atomic": True})
+def send_in_atomic_task(self, source):
+    eval(source)
+
+
+def refusal_of(source, sender=send_in_atomic_task):
+    stored_rows.clear()
+    with orbit_in_memory() as orbit:
+        result = sender.delay(source)
+        orbit.run_pending()
+    return [result.state, "outside the atomic transaction" in str(result.result), stored_rows]
+
+
+def in_pool(function, *args):
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(function, *args)
+
+
+async def in_coroutine(function, *args):
+    function(*args)
+
+
+@shared_task(bind=True, orbit={"atomic": "ledger"})
+def send_in_ledger(self, source):
+    eval(source)
+
+
+def refusal_in_ledger(source):
+    if not connections["ledger"].introspection.table_names():
+        with connections["ledger"].schema_editor() as editor:
+            editor.create_model(apps.get_model("orbit_outbox.CompletionRecord"))
+    return refusal_of(source, send_in_ledger)

@@ -28,9 +28,10 @@ class OrbitCeleryConfig(AppConfig):
         if not apps.is_installed("orbit_sdk.contrib.django"):
             raise ImproperlyConfigured(f"{self.name!r} also needs 'orbit_sdk.contrib.django' in INSTALLED_APPS.")
         from orbit_sdk.contrib.celery import checks, internals
-        from orbit_sdk.contrib.celery.outgoing import transactions
+        from orbit_sdk.contrib.celery.outgoing import result_access, transactions
 
         internals.check_project()
+        result_access.install()
         transactions.install()
         register(checks.check_celery)
         register(checks.check_database, Tags.database)

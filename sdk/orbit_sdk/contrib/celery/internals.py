@@ -22,6 +22,7 @@ from celery.app.task import Context
 from celery.backends.base import Backend
 from celery.canvas import Signature
 from celery.fixups.django import DjangoFixup
+from celery.result import AsyncResult
 from celery.worker.request import Request
 from kombu import Connection, pools
 from kombu.resource import Resource
@@ -66,6 +67,7 @@ _OTHER_NAMES = (
     Names("celery.backends.base:KeyValueStoreBackend", ("_store_result",)),
     Names("celery.fixups.django:DjangoFixup", ("worker_fixup",)),
     Names("celery.fixups.django:DjangoWorkerFixup", ("install", "validate_models")),
+    Names("celery.result:EagerResult", ("_cache",)),  # On `AsyncResult`, only an instance has it.
     Names("celery.signals:task_received", ("receivers",)),
     Names("kombu.connection:ConnectionPool", ("_add_when_empty", "_resource"), lambda kind: kind(None, limit=0)),
     Names("kombu.transport.virtual:Channel", ("_lookup", "_purge", "_size")),
@@ -101,6 +103,11 @@ def _project_names() -> Iterator[Names]:
 def canvas_classes() -> tuple[type[Signature], ...]:
     """Return the classes of chains, groups and chords. The operator `|` creates `_chain`, the base of `chain`."""
     return celery.canvas._chain, celery.group, celery.chord
+
+
+def clear_cache(result: AsyncResult) -> None:
+    """Make the object forget the outcome that it has received."""
+    result._cache = None
 
 
 # -- Apps

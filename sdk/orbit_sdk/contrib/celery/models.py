@@ -109,6 +109,20 @@ class Revocation(models.Model):
         indexes = [models.Index(fields=["subject"], name="orbit_revocation_subject")]
 
 
+class ResultOwner(models.Model):
+    """The tenant of a result in Celery's backend, with CURRENT_TENANT. See `storage/result_owners.py`."""
+
+    id_digest: Text = models.CharField(max_length=32, primary_key=True, help_text="a digest of Celery's task ID")
+    celery_id: Text = models.TextField(help_text="of a task or a saved group")
+    tenant: Text = models.CharField(max_length=64, help_text="empty for a task without one")
+    check_at: Seconds = models.FloatField(db_index=True, help_text="when its result may have expired")
+
+    objects: models.Manager[ResultOwner] = InOutboxDatabase()
+
+    class Meta:
+        default_permissions = ()
+
+
 class RateLimit(models.Model):
     """When a task with a `rate_limit` may next start. See `worker/rate_limits.py`."""
 

@@ -6,6 +6,7 @@ import pytest
 
 from tests.support.programs import program_source
 from tests.support.sdk import celery_senders
+from tests.support.sdk.celery_oracle import private_redis
 from tests.support.sdk.celery_project import celery_project
 from tests.support.sdk.tenants import OPTIONS
 
@@ -98,3 +99,93 @@ def test_tenants_whose_ids_differ_only_in_case_are_apart(web):
 
 def test_a_tenant_inspects_only_its_own_tasks(web):
     assert web("inspected_by('acme')") == [["acme"]]
+
+
+def test_the_calls_in_a_task_s_thread_have_its_tenant(web):
+    assert seen_after(web, "of_each(send_from_thread.delay)") == ["acme", "globex"]
+
+
+@pytest.fixture(scope="module")
+def redis_url(tmp_path_factory):
+    with private_redis(tmp_path_factory.mktemp("redis")) as url:
+        yield url
+
+
+class TestResults:
+    """Redis pushes results to those who wait, and the other backends are polled."""
+
+    @pytest.fixture(autouse=True, params=["django-db", "cache+memory://", "redis"])
+    def backend(self, request, web):
+        url = request.getfixturevalue("redis_url") if request.param == "redis" else request.param
+        assert web(f"use_backend({url!r})") is None
+        yield
+        assert web("use_backend('django-db')") is None
+
+    def test_only_its_tenant_and_code_without_one_can_read_a_result(self, web):
+        celery_id, value = web("finished('acme', report.s())"), "report of acme"
+
+        for read, own, other in [
+            ("app.AsyncResult(id).result", value, "None"),
+            ("report.AsyncResult(id).state", "SUCCESS", "PENDING"),
+            ("app.AsyncResult(id).date_done is None", "False", "True"),
+            ("app.AsyncResult(id).exists()", "True", "False"),
+            ("app.AsyncResult(id).get(timeout=5)", value, "TimeoutError"),
+            ("app.AsyncResult(id).wait(timeout=5)", value, "TimeoutError"),
+            ("next(app.AsyncResult(id).collect(timeout=5, intermediate=True))[1]", value, "TimeoutError"),
+            ("app.backend.get_task_meta(id)['result']", value, "None"),
+            ("app.ResultSet([app.AsyncResult(id)]).get(timeout=5)[0]", value, "TimeoutError"),
+            ("app.ResultSet([app.AsyncResult(id)]).join(timeout=5)[0]", value, "TimeoutError"),
+            ("app.ResultSet([app.AsyncResult(id)]).completed_count()", "1", "0"),
+            ("in_event_loop(lambda: app.AsyncResult(id).result)", value, "None"),
+        ]:
+            if "in_event_loop" in read and web("type(app.backend).__name__") == "DatabaseBackend":
+                continue  # Django refuses its queries there.
+            assert web(f"read_by_each(lambda id: {read}, {celery_id!r})") == [own, other, own], read
+
+    def test_an_error_is_hidden_also_in_the_later_steps_that_it_fails(self, web):
+        failed = "finished('acme', report.s(fails=True) | report.s())"
+
+        seen = web(f"read_by_each(lambda id: app.AsyncResult(id).result, {failed})")
+
+        assert seen == ["error of acme", "None", "error of acme"]
+
+    def test_a_chord_and_a_saved_group_belong_to_their_tenant(self, web):
+        body = "finished('acme', chord([report.s(), report.s()], report.s()))"
+        saved = "finished('acme', group(report.s()))"
+
+        assert web(f"read_by_each(lambda id: app.AsyncResult(id).state, {body})") == ["SUCCESS", "PENDING", "SUCCESS"]
+        assert web(f"read_by_each(lambda id: bool(app.GroupResult.restore(id)), {saved})") == ["True", "False", "True"]
+        assert web("[group_after_delete_by(tenant) for tenant in TENANTS]") == [False, True]
+
+    def test_no_tenant_reads_the_result_of_a_task_without_one(self, web):
+        seen = web("read_by_each(lambda id: app.AsyncResult(id).result, finished(None, report.s()))")
+
+        assert seen == ["None", "None", "report of None"]
+
+    def test_a_result_from_before_the_option_stays_readable(self, web):
+        earlier = "without_option(lambda: finished(None, report.s()))"
+
+        assert web(f"read_by_each(lambda id: app.AsyncResult(id).state, {earlier})") == ["SUCCESS"] * 3
+
+    def test_another_tenant_cannot_change_a_result(self, web):
+        for control in (
+            "app.AsyncResult(id).forget()",
+            "app.AsyncResult(id).revoke()",
+            "report.AsyncResult(id).abort()",
+            "report.update_state(id, 'PROGRESS')",
+        ):
+            assert web(f"result_after(lambda id: {control})") == "report of acme", control
+            assert web(f"state_of_waiting_task_after(lambda id: {control})") == "PENDING", control
+
+    def test_a_reused_id_belongs_to_its_latest_task(self, web):
+        both = "[finished(tenant, report.s().set(task_id='order-8')) for tenant in TENANTS][0]"
+
+        seen = web(f"read_by_each(lambda id: app.AsyncResult(id).result, {both})")
+
+        assert seen == ["None", "report of globex", "report of globex"]
+
+    def test_a_wait_that_precedes_the_task_gets_nothing(self, web):
+        assert web("read_while_it_is_sent()") is None
+
+    def test_an_owner_is_kept_as_long_as_its_result(self, web):
+        assert web("owners_after_pruning()") == [True, False, True]

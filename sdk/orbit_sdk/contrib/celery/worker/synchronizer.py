@@ -31,11 +31,12 @@ from orbit_sdk.contract.limits import ENDINGS_MAX, HANDLERS_MAX, EndingKind
 from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.messages import SECRECY, reference_in
 from orbit_sdk.contrib.celery.models import Delivery, DeliveryState
-from orbit_sdk.contrib.celery.storage import deliveries, revocations, statements
+from orbit_sdk.contrib.celery.storage import deliveries, result_owners, revocations, statements
 from orbit_sdk.contrib.celery.worker import presence
 from orbit_sdk.contrib.celery.worker.commits import call_hook, protecting_transaction
 from orbit_sdk.contrib.celery.worker.concealing import concealed
 from orbit_sdk.contrib.celery.worker.settling import NextCheck, Settlement
+from orbit_sdk.contrib.django.defining.tenants import is_configured
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.sharing.leases import SharedJobLease, job_name
@@ -83,6 +84,7 @@ class Synchronizer:
         self._lease = SharedJobLease(lambda: job_name("celery", client.credentials, app.tasks))
         self._routine_at = 0.0
         self._prune_at = 0.0
+        self._prune_owners_at = 0.0
         self._foreign: list[str] = []  # the names of the tasks whose endings are left to other synchronizers
         # Each batch has the IDs of its outbox entries by reference, and the `check_at` with which it is taken.
         self._batches: deque[tuple[dict[str, int], float]] = deque()
@@ -231,7 +233,14 @@ class Synchronizer:
         for reference, check_at in due_checks:
             if not stopping.is_set():
                 self._settle_delivery(reference, check_at)
+        self._prune_owners()
         return is_behind
+
+    def _prune_owners(self) -> None:
+        if time.monotonic() >= self._prune_owners_at and is_configured():
+            self._prune_owners_at = time.monotonic() + PRUNE_SECONDS
+            if result_owners.prune(self._app.backend):
+                self._prune_owners_at = 0.0
 
     def _settle_delivery(self, reference: str, check_at: float) -> None:
         row = Delivery.objects.filter(reference=reference)

@@ -1,7 +1,16 @@
 # A test may join this source with others, which define or use some of its names.
 # ruff: noqa: F821
 
+import threading
+from contextlib import suppress
+
+from celery import uuid
+from celery.contrib.abortable import AbortableTask
+from celery.exceptions import TimeoutError as CeleryTimeout
+from celery.result import GroupResult
+
 from orbit_sdk import Done, NotDone, Unknown
+from orbit_sdk.contrib.celery.worker.synchronizer import Synchronizer
 from orbit_sdk.contrib.django.compat import task_backends
 from orbit_sdk.testing import orbit_in_memory
 from tests.support.sdk.tenants import current_tenant, use_tenant
@@ -81,3 +90,101 @@ def inspected_by(tenant):
     add_workers()
     of_each(lambda: see.apply_async([current_tenant()], countdown=600))
     return [call["request"]["args"] for calls in of(tenant, app.control.inspect().scheduled).values() for call in calls]
+
+
+@shared_task(orbit={"unique": True})
+def see_once():
+    seen.append(current_tenant())
+
+
+@shared_task
+def send_from_thread():
+    thread = threading.Thread(target=see_once.delay)
+    thread.start()
+    thread.join()
+
+
+@shared_task(bind=True, base=AbortableTask)
+def report(self, *previous, fails=False):
+    self.update_state(state="PROGRESS", meta=f"progress of {current_tenant()}")
+    if fails:
+        raise LookupError(f"error of {current_tenant()}")
+    return f"report of {current_tenant()}"
+
+
+def finished(tenant, canvas):
+    """Run the canvas, and return its ID. Its deliveries are deleted, as the synchronizer does."""
+    with orbit_in_memory() as orbit:
+        result = of(tenant, canvas.delay)
+        if isinstance(result, GroupResult):
+            of(tenant, result.save)
+        orbit.run_pending()
+    Delivery.objects.all().delete()
+    return result.id
+
+
+def read_by_each(read, celery_id):
+    """Return what acme, globex and code without a tenant get."""
+
+    def attempt():
+        try:
+            return str(read(celery_id))
+        except Exception as error:
+            return type(error).__name__
+
+    return [of(tenant, attempt) for tenant in (*TENANTS, None)]
+
+
+def result_after(control):
+    celery_id = finished("acme", report.s())
+    of("globex", lambda: control(celery_id))
+    return of("acme", lambda: app.AsyncResult(celery_id).result)
+
+
+def group_after_delete_by(tenant):
+    group_id = finished("acme", group(report.s()))
+    of(tenant, app.GroupResult(group_id, []).delete)
+    return app.GroupResult.restore(group_id) is not None
+
+
+def state_of_waiting_task_after(control):
+    celery_id = of("acme", report.delay).id
+    of("globex", lambda: control(celery_id))
+    return of("acme", lambda: app.AsyncResult(celery_id).state)
+
+
+def read_while_it_is_sent():
+    """Globex begins to wait for an ID before acme's task has it."""
+    result, runs = app.AsyncResult(uuid()), []
+
+    def run_once():
+        if not runs:
+            runs.append(finished("acme", report.s().set(task_id=result.id)))
+
+    with use_tenant("globex"):
+        with suppress(CeleryTimeout):
+            return result.get(timeout=0.5, interval=0.01, on_interval=run_once, propagate=False)
+        return result.result
+
+
+def owners_after_pruning():
+    kept, forgotten = (finished("acme", report.s()) for _ in range(2))
+    saved = finished("acme", group(report.s()))
+    app.AsyncResult(forgotten).forget()
+    owners = apps.get_model("orbit_celery.ResultOwner").objects
+    owners.update(check_at=0)
+    with orbit_in_memory() as orbit:
+        Synchronizer(app, orbit).catch_up()
+    return [owners.filter(celery_id=one).exists() for one in (kept, forgotten, saved)]
+
+
+def use_backend(url):
+    app.conf.update(CELERY_RESULT_BACKEND=url, result_backend=url)
+    app._backend = app._get_backend()
+
+
+def in_event_loop(function):
+    async def call():
+        return function()
+
+    return asyncio.run(call())

@@ -42,18 +42,21 @@ from tests.system.plain_python.tenants import for_tenant, use_tenant
 ATTEMPTS_MAX = 200
 IDLE_ROUNDS_MAX = 3
 REMINDER_DELAY = timedelta(days=300)
-CATCH_UP_SECONDS = 0.3  # how long a branch waits for the others; the product's value would slow the search down
+# How long a branch waits for the others if data changes. They may then never catch up, which slows the search down.
+CATCH_UP_SECONDS = 0.5
 
 _run = ContextVar("run")
 
 
 def history_of(scenario, program):
     worker = project.running.worker = Worker(scenario, program)
+    may_change = program.features & {"changing data", "varying argument"}
+    catch_up_seconds = CATCH_UP_SECONDS if may_change else branches.CATCH_UP_SECONDS
     with (
         orbit_in_memory() as orbit,
         mock.patch.object(attempts, "Steps", worker.steps_of_attempt),
         mock.patch.object(orbit, "_finish", partial(worker.finish, orbit.store)),
-        mock.patch.object(branches, "CATCH_UP_SECONDS", CATCH_UP_SECONDS),
+        mock.patch.object(branches, "CATCH_UP_SECONDS", catch_up_seconds),
     ):
         worker.run_to_end(orbit)
     if scenario.library != "app":

@@ -71,6 +71,8 @@ MESSAGES: Final = (
     gettext_noop(
         "the task's signals would exceed the limit of %(most)s bytes; send this signal again when the task waits for it"
     ),
+    gettext_noop("the task has %(count)s signals and accepts no more"),
+    gettext_noop("the task's signals must not exceed %(most)s bytes in total"),
     gettext_noop("the results of a task's steps must not exceed %(most)s bytes in total"),
     gettext_noop("the task has not received this signal"),
     gettext_noop("the task has no open step with that name"),

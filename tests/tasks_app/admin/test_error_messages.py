@@ -52,7 +52,7 @@ def test_the_errors_of_a_url_and_of_json_are_translated(world: World, client_of)
 def test_limits_are_explained_in_the_readers_language(world: World, client_of, monkeypatch):
     client, paused, waiting = client_of("admin", language="zh-hans"), world.plan(paused=True), world.waiting()
     Namespace.objects.update(max_plans=0)
-    monkeypatch.setattr("tasks_app.domain.workflows.signals.SIGNALS_MAX", 0)
+    monkeypatch.setattr("tasks_app.contract.limits.SIGNALS_MAX", 0)
 
     assert "上限为 0" in text(send(client, "plan.resume", paused))
     with pytest.raises(FailedPrecondition) as too_many:
@@ -67,6 +67,8 @@ def test_limits_are_explained_in_the_readers_language(world: World, client_of, m
         "the namespace has 9 paused plans and the limit is 9; reuse one by adding a version, or have the operator raise"
         " max_plans",
         "the task's signals would exceed the limit of 9 bytes; send this signal again when the task waits for it",
+        "the task has 9 signals and accepts no more",
+        "the task's signals must not exceed 9 bytes in total",
         "the results of a task's steps must not exceed 9 bytes in total",
     ],
 )
@@ -97,7 +99,8 @@ def test_the_domain_still_says_what_is_listed():
     """A sentence that is worded anew must be listed anew, or it is told in English."""
     places = (
         (ROOT / "tasks_app/domain").rglob("*.py"),
-        [ROOT / "tasks_app/wire/strict_json.py", ROOT / "tasks_app/contract/limits.py"],
+        [ROOT / "tasks_app/wire/strict_json.py"],
+        (ROOT / "tasks_app/contract").glob("*limits.py"),
     )
     source = " ".join(path.read_text(encoding="utf-8") for found in places for path in found)
     source = re.sub(r'"\n\s+f?"', "", source)  # Joins the parts of a long string.

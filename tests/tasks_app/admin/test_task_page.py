@@ -69,6 +69,23 @@ def run(work: Work) -> None:
 
 
 class TestTimeline:
+    def test_only_the_beginnings_of_large_results_are_read(self, world: World, operator):
+        offer = factories.running(world.tenant)
+        for number in range(20):
+            step(
+                offer,
+                f"turn {number}",
+                result=json.dumps(f"{number} 好" * 10_000, ensure_ascii=False),
+                reads_pages=True,
+            )
+
+        with CaptureQueriesContext(connection) as queries:
+            found = operator.get(detail(task(offer.task.task_id))).context["timeline"].rows
+
+        results = [row.result for row in found if row.kind == "step"]
+        assert (len(results), results[7].text[:7], results[7].is_cut) == (20, '"7 好7 好', True)
+        assert sum("orbit_step" in query["sql"] for query in queries) <= 4
+
     @pytest.mark.smoke
     def test_a_workflow_has_named_steps_children_and_a_pending_wait(self, world: World, operator):
         workflow = workflows.awaiting_approval(world)

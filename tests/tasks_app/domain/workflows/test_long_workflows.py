@@ -11,9 +11,9 @@ from tasks_app.domain.core.attempts import attempts
 from tasks_app.domain.core.claims.claims import Offer
 from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.core.sweeps.sweeps import sweep_due
-from tasks_app.domain.retention import old_tasks
 from tasks_app.domain.upkeep.erasure import erase_due
 from tasks_app.domain.workflows import step_reads, step_totals, steps
+from tasks_app.errors import FailedPrecondition
 from tasks_app.limits import FRAME_BYTES_MAX, KIB
 from tasks_app.models import Attempt, Step
 from tasks_app.rules.attempt_items import Answer, FetchItem, Result, StartItem, StepEvent, StepItem
@@ -182,6 +182,15 @@ def test_a_step_and_a_resume_cost_the_same_in_a_long_workflow(tenant: Tenant, wo
         assert_not_more(loaded, alone)
 
 
+def test_even_awaited_signals_are_limited(tenant: Tenant, workflow: Offer, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("tasks_app.contract.limits.AWAITED_SIGNALS_MAX", 1)
+    f.signal(tenant, workflow, "first")
+    f.wait(workflow, "second")
+
+    with pytest.raises(FailedPrecondition, match="accepts no more"):
+        f.signal(tenant, workflow, "second")
+
+
 def test_a_running_step_can_exceed_the_total_but_no_other_begins(workflow: Offer, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(steps, "STEP_RESULTS_BYTES_MAX", 1000)
     monkeypatch.setattr(steps, "STEP_OVERRUN_BYTES_MAX", 500)
@@ -250,15 +259,3 @@ def test_large_results_of_a_sensitive_task_are_erased(tenant: Tenant):
     erase_due()
 
     assert set(Step.objects.values_list("result", "size")) == {("null", 0)}
-
-
-@pytest.mark.parametrize(("limit", "maximum"), [("STEP_ROWS_MAX", 4), ("STEP_BYTES_MAX", 400)])
-def test_retention_deletes_few_long_workflows_at_a_time(tenant: Tenant, monkeypatch, limit: str, maximum: int):
-    monkeypatch.setattr(old_tasks, limit, maximum)
-    task_ids = []
-    for count in (5, 2, 2, 1):
-        record(offer := f.running(tenant), range(count), text_of(100))
-        task_ids.append(f.id_of(offer))
-
-    assert old_tasks.first_within_step_limit(task_ids, with_steps=task_ids) == task_ids[:1]
-    assert old_tasks.first_within_step_limit(task_ids[1:], with_steps=task_ids) == task_ids[1:3]

@@ -106,7 +106,7 @@ def recover(period: LostPeriod, entries: Sequence[Entry], *, dry_run: bool) -> t
     failures = []
     # Calls with one unique key can share a task, which must be counted once, and not at all if it was not lost.
     counted_ids = {entry.task_id for entry in entries if entry.has_task}
-    for namespace_id, batch in _batches(_creators_first(entries)):
+    for namespace_id, batch in _batches(_parents_first(_creators_first(entries))):
         outcomes = _recover_batch(period, namespace_id, batch, dry_run=dry_run)
         task_ids = {entry.key: entry.task_id for entry in batch}
         for key, outcome in outcomes.items():
@@ -172,6 +172,48 @@ def _creators_first(entries: Sequence[Entry]) -> list[Entry]:
         return entry.task_id in ids_with_creator and not entry.created_unique_task
 
     return sorted(with_task_ids, key=has_joined)
+
+
+def _parents_first(entries: Sequence[Entry]) -> list[Entry]:
+    """Moves each parent before its first child, because the parent may be in a later outbox.
+
+    The earlier entries of the parent's sequence move with it, so that the sequence keeps its order.
+    """
+    relations = [_relations_of(entry) for entry in entries]
+    position_by_task: dict[tuple[str, str | None], int] = {}
+    sequences: defaultdict[tuple[str, str], list[int]] = defaultdict(list)
+    for position, (entry, (_, sequence_key)) in enumerate(zip(entries, relations, strict=True)):
+        position_by_task.setdefault((entry.namespace_id, entry.task_id), position)
+        if sequence_key is not None:
+            sequences[entry.namespace_id, sequence_key].append(position)
+    ordered: list[Entry] = []
+    seen: set[int] = set()
+
+    def add(position: int) -> None:
+        if position in seen:
+            return
+        seen.add(position)
+        entry, (parent_id, _) = entries[position], relations[position]
+        parent = position_by_task.get((entry.namespace_id, parent_id))
+        if parent is not None and parent not in seen:
+            _, sequence_key = relations[parent]
+            members = [parent] if sequence_key is None else sequences[entry.namespace_id, sequence_key]
+            for member in members[: members.index(parent) + 1]:
+                add(member)
+        ordered.append(entry)
+
+    for position in range(len(entries)):
+        add(position)
+    return ordered
+
+
+def _relations_of(entry: Entry) -> tuple[str | None, str | None]:
+    """Returns the ID of the entry's parent, and its sequence key."""
+    try:
+        request = _parse_without_queue(entry)
+    except OrbitError:  # `recover` reports the entry.
+        return None, None
+    return request.parent_task_id, request.sequence_key
 
 
 def _with_id_of_created_task(pending: Entry, candidates: Iterable[Entry]) -> Entry:
@@ -270,11 +312,16 @@ def _submit(principal: Principal, submissions: Sequence[Submission]) -> dict[str
 
 
 def _without_missing_parent(principal: Principal, submission: Submission) -> Submission:
-    """Drops a parent that the restore has lost, and that no outbox has."""
+    """Drops a parent that the restore has lost, and that no outbox has.
+
+    The child becomes sensitive, because nothing shows whether it had inherited that.
+    """
     parent_id = submission.request.parent_task_id
     if parent_id is None or Task.objects.filter(pk=parent_id, namespace_id=principal.namespace_id).exists():
         return submission
-    request = structs.replace(submission.request, parent_task_id=None, parent_fencing_token=None, undo=False)
+    request = structs.replace(
+        submission.request, parent_task_id=None, parent_fencing_token=None, undo=False, sensitive=True
+    )
     return replace(submission, request=request)
 
 

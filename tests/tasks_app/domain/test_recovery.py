@@ -283,6 +283,32 @@ def test_a_lost_child_returns_to_its_parent(tenant, outbox, is_parent_lost):
     assert_sound()
 
 
+def test_a_lost_child_returns_to_a_parent_in_a_later_outbox(tenant, outbox, tmp_path):
+    earlier, root = (entry(key, retry=RETRY, sequence_key="s", fairness_key="customer") for key in ("earlier", "root"))
+    parent = child_entry("parent", root.task_id, retry=RETRY, sensitive=True)
+    child = child_entry("child", parent.task_id)
+    first = outbox(child, parent) + "-first"
+    (tmp_path / "outbox").rename(tmp_path / "outbox-first")
+
+    recover(first, outbox(earlier, root))
+
+    row = f.row(child.task_id)
+    assert (row.parent_task_id, row.fairness_key, row.is_sensitive) == (parent.task_id, "customer", True)
+    assert f.row(parent.task_id).parent_task_id == root.task_id
+    assert f.state(earlier.task_id) is S.READY and f.state(root.task_id) is not S.READY
+    assert_sound()
+
+
+def test_a_lost_child_without_its_parent_is_sensitive_because_the_parent_may_have_been(tenant, outbox):
+    orphan = child_entry("orphan", "0" * 32)
+
+    recover(outbox(orphan))
+
+    assert f.row(orphan.task_id).is_sensitive
+    assert relay(tenant, orphan) == orphan.task_id
+    assert_sound()
+
+
 def test_a_parent_waits_for_its_lost_child_that_was_not_due(tenant, outbox):
     parent_id = f.submit(tenant, retry=SAFE)
     child = child_entry("child", parent_id, delay_ms=7_200_000)

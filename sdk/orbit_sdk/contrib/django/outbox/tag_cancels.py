@@ -50,10 +50,13 @@ REFUSED_OR_SUPERSEDED = (Q(state=OutboxState.REFUSED, fairness_hash__gte=BEFORE_
 
 def cancel_all(reader: TaskReader, tag: str, reason: str | None, destination: str) -> None:
     alias = entries.database()
-    with transaction.atomic(using=alias):
+    if not transaction.get_autocommit(alias):
         entries.begin_writing(alias)  # On SQLite, a transaction that reads first cannot wait for the write lock.
-        targets = _find_targets(reader, tag, destination)
-        payload = tree_cancels.payload_of(reason, scope="TAGGED", tag=tag)
+    # Reading Orbit can be slow, so it precedes this function's own transaction.
+    targets = _find_targets(reader, tag, destination)
+    payload = tree_cancels.payload_of(reason, scope="TAGGED", tag=tag)
+    with transaction.atomic(using=alias):
+        entries.begin_writing(alias)
         for batch in batched(targets, CANCELS_MAX, strict=False):
             controls.store_cancels(dict(batch), payload, destination)
 

@@ -4,7 +4,7 @@ from datetime import timedelta
 
 import pytest
 from asgiref.sync import async_to_sync
-from django.db import transaction
+from django.db import connection, transaction
 from django.test import override_settings
 from django.utils import timezone
 
@@ -16,6 +16,7 @@ from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxTa
 from orbit_sdk.contrib.django.outbox import tag_cancels
 from orbit_sdk.contrib.django.relay import Relay
 from orbit_sdk.contrib.django.results import finding
+from orbit_sdk.tasks.reading import TaskReader
 from orbit_sdk.testing import orbit_in_memory
 from tasks_app.models import TaskTag
 from tests.support.domain.query_costs import assert_not_more, work_of
@@ -378,3 +379,20 @@ def test_invalid_input_names_its_field(packing):
             find("a", before=before)
     with pytest.raises(ConfigError, match="tag must"):
         packing.get_backend().cancel_all(tag=None)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_cancel_all_holds_no_lock_while_it_reads_orbit(orbit, monkeypatch):
+    result = task(tags="order:7")(follow).enqueue()
+    read, was_in_transaction = TaskReader.cancelable_with_tag, []
+
+    def watched(reader, tag):
+        was_in_transaction.append(connection.in_atomic_block)
+        return read(reader, tag)
+
+    monkeypatch.setattr(TaskReader, "cancelable_with_tag", watched)
+
+    result.task.get_backend().cancel_all(tag="order:7")
+
+    orbit.run_pending()
+    assert (was_in_transaction, orbit.get_task(result.id).state) == ([False], "CANCELED")

@@ -52,7 +52,8 @@ def follow_into_executors() -> None:
 @cache
 def follow_everywhere() -> None:
     """Patch the other ways to hand code on. Only atomic work, tenants and workflows need that."""
-    start, add_done_callback, submit = threading.Thread.start, Future.add_done_callback, ProcessPoolExecutor.submit
+    start, add_done_callback = threading.Thread.start, Future.add_done_callback
+    submit: Callable[..., Future[Any]] = ProcessPoolExecutor.submit
 
     @wraps(start)
     def start_in_scope(thread: threading.Thread) -> None:

@@ -44,7 +44,7 @@ _installing = threading.Lock()
 INSTALLATION_NAMES = (
     Names("celery._state", ("_get_active_apps",)),
     Names("celery.app.task:Task", ("annotate",)),
-    Names("celery.canvas", ("_chain",)),
+    Names("celery.canvas", ("_chain", "barrier")),
     Names("kombu.pools:connections", ("create",)),
     Names("kombu.pools:producers", ("create",)),
 )
@@ -103,6 +103,11 @@ def _project_names() -> Iterator[Names]:
 def canvas_classes() -> tuple[type[Signature], ...]:
     """Return the classes of chains, groups and chords. The operator `|` creates `_chain`, the base of `chain`."""
     return celery.canvas._chain, celery.group, celery.chord
+
+
+def is_barrier(callback: object) -> bool:
+    """Whether the callback is the one with which a group counts its finished members."""
+    return isinstance(callback, celery.canvas.barrier)
 
 
 def clear_cache(result: AsyncResult) -> None:

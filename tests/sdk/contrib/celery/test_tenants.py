@@ -132,6 +132,7 @@ class TestResults:
             ("app.AsyncResult(id).get(timeout=5)", value, "TimeoutError"),
             ("app.AsyncResult(id).wait(timeout=5)", value, "TimeoutError"),
             ("next(app.AsyncResult(id).collect(timeout=5, intermediate=True))[1]", value, "TimeoutError"),
+            ("bool(app.AsyncResult(id).then(str))", "True", "TimeoutError"),
             ("app.backend.get_task_meta(id)['result']", value, "None"),
             ("app.ResultSet([app.AsyncResult(id)]).get(timeout=5)[0]", value, "TimeoutError"),
             ("app.ResultSet([app.AsyncResult(id)]).join(timeout=5)[0]", value, "TimeoutError"),

@@ -12,7 +12,6 @@ from typing import Any
 from celery import exceptions, states
 from celery.backends.base import Backend, KeyValueStoreBackend
 from celery.result import AsyncResult, ResultSet
-from vine import barrier
 
 from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.broker import uses_orbit
@@ -155,6 +154,6 @@ def _require_visible(results: Collection[AsyncResult]) -> None:
 
 def _then(method: Method, result: AsyncResult, callback: Any, *args: Any, **kwargs: Any) -> Any:
     # Celery gives a barrier to each member of a group that it sends, and those are the caller's own.
-    if not isinstance(callback, barrier):
+    if not internals.is_barrier(callback):
         _require_visible([result])
     return method(result, callback, *args, **kwargs)

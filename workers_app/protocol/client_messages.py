@@ -190,7 +190,7 @@ def _message(frame: frames.WorkerMessage, faults: Mapping[int, Fault]) -> Client
         case frames.Start():
             return Start(frame.seq, tuple([Item(_start_ref(item)) for item in frame.items]))
         case frames.Fetch():
-            return Fetch(frame.seq, tuple([FetchItem(_ref(item), item.cursor) for item in frame.items]))
+            return Fetch(frame.seq, tuple([FetchItem(_ref(item), frame.cursor) for item in frame.items]))
         case frames.Renew():
             return Renew(frame.seq, items(_renew_item, frame.items))
         case frames.Release():

@@ -262,15 +262,12 @@ class Step(Request):
     items: Annotated[list[StepItem], ITEMS]
 
 
-class FetchItem(HeldItem):
+# Asks for the next page of a running attempt's recorded steps.
+class Fetch(Request):
+    items: Annotated[list[HeldItem], count(1, 1)]
     cursor: Annotated[
         str, form(r"[0-9]{1,9}\.[0-9]{1,9}", "must be a steps_cursor"), doc("The `steps_cursor` of the last page.")
     ]
-
-
-# Asks for the next page of a running attempt's recorded steps.
-class Fetch(Request):
-    items: Annotated[list[FetchItem], count(1, 1)]
 
 
 # -- Outcomes

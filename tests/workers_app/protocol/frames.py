@@ -74,7 +74,7 @@ CLIENT_FRAMES: dict[str, Frame] = {
     "start": with_items("start", held()),
     "renew": with_items("renew", held(progress={"percent": 50, "message": "half way"})),
     "step": with_items("step", held(name="charge", event="BEGUN"), held(name="charge", event="DONE", result={"id": 7})),
-    "fetch": with_items("fetch", held(cursor="0.12")),
+    "fetch": with_items("fetch", held()) | {"cursor": "0.12"},
     "finish": with_items(
         "finish",
         succeeded(result={"a": 1}),

@@ -217,9 +217,9 @@ def start_item(attempt: Attempt) -> worker_frames.StartItem:
     return worker_frames.StartItem(attempt.attempt_id, attempt.fencing_token, steps_since)
 
 
-def fetch_item(attempt: Attempt) -> worker_frames.FetchItem:
-    assert attempt.step_pages is not None and attempt.step_pages.cursor is not None  # noqa: S101 (why it was queued)
-    return worker_frames.FetchItem(attempt.attempt_id, attempt.fencing_token, attempt.step_pages.cursor)
+def fetch_members(attempt: Attempt) -> tuple[list[worker_frames.HeldItem], str | None]:
+    assert attempt.step_pages is not None  # noqa: S101 (set before it is queued)
+    return [worker_frames.HeldItem(attempt.attempt_id, attempt.fencing_token)], attempt.step_pages.cursor
 
 
 def finish_item(attempt: Attempt) -> worker_frames.FinishItem:

@@ -16,7 +16,7 @@ from orbit_sdk.worker.session.lease_clock import LeaseClock
 from orbit_sdk.worker.session.messages import (
     WINDOW_BYTES,
     Requests,
-    fetch_item,
+    fetch_members,
     finish_item,
     log_item,
     release_item,
@@ -55,7 +55,7 @@ class Outgoing:
         frames = []
         while self.fetches and self._requests.has_room_for_fetch:
             attempt = self.fetches.popleft()
-            frames.append(self._requests.frame(Fetch, [fetch_item(attempt)], subjects=[attempt]))
+            frames.append(self._requests.frame(Fetch, *fetch_members(attempt), subjects=[attempt]))
         return frames
 
     def step_frames(self) -> list[str]:

@@ -38,11 +38,13 @@ def test_a_deploy_under_node_harms_nothing(tmp_path: Path) -> None:
         site.install()
         if needs_stopped_servers():
             assert_both_servers_are_named(site.refusal_of("-m", "django", *arguments_in(migrate_orbit)))
-        site.stop_instances()
+            site.stop_instances()
         site.manage(*arguments_in(migrate_orbit))
         site.manage(*arguments_in(migrate))
+        old_instances = list(site.instances)  # In a rolling deploy, they have run during the migrations.
         site.start_instances()
         site.wait_for_orders()
+        site.stop_instances(old_instances)
         restart_webs(site)
 
         assert broken_promises(site) == []

@@ -83,10 +83,11 @@ class Site(ExitStack):
         self.instances += [self._start_instance() for _ in range(2)]
         self._wait_until(lambda: all(is_ready(instance.port) for instance in self.instances))
 
-    def stop_instances(self) -> None:
+    def stop_instances(self, chosen: list[Service] | None = None) -> None:
         """Stops each in turn. The one with the export is last, so that the export is interrupted only once."""
         exporter = self._runner_of("export")
-        for instance in sorted(self.instances, key=lambda instance: instance.process.pid == exporter):
+        instances = self.instances if chosen is None else chosen
+        for instance in sorted(instances, key=lambda instance: instance.process.pid == exporter):
             self._stop_instance(instance)
         self.wait_for_orders()
 

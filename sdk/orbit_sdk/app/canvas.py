@@ -151,7 +151,7 @@ class Flow:
             {},
             payload,
             for_outbox=first.app.config.outbox,
-            is_canceled=lambda key: sending.is_canceled(first.app, key),
+            find=lambda key: sending.sent_call(first.app, key),
         )
         call = Outgoing(call_key, is_new, template, payload)
 

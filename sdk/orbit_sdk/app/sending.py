@@ -35,7 +35,7 @@ class OutboxWriter(Protocol):
 
     def find(self, app: AppClient, result_id: str) -> Found: ...
 
-    def is_call_canceled(self, app: AppClient, key: str) -> bool: ...
+    def sent_call(self, app: AppClient, key: str) -> workflow_calls.SentCall | None: ...
 
     def write_schedule_change(self, name: str, change: ScheduleChange) -> None: ...
 
@@ -113,11 +113,10 @@ async def in_thread[T](app: AppClient, function: Callable[[], T]) -> T:
     return await workflow_calls.from_coroutine(lambda: run(function))
 
 
-def is_canceled(app: AppClient, key: str) -> bool:
-    """Whether the call with this idempotency key was canceled."""
+def sent_call(app: AppClient, key: str) -> workflow_calls.SentCall | None:
     if app.config.outbox:
-        return _outbox().is_call_canceled(app, key)
-    return TaskReader(app.client).is_canceled(reference_of(key))
+        return _outbox().sent_call(app, key)
+    return TaskReader(app.client).sent_call(reference_of(key))
 
 
 def _outbox() -> OutboxWriter:

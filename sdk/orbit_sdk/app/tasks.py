@@ -196,7 +196,7 @@ class AppTask[**P, R](TaskFunction, Schedulable):
             kwargs,
             payload,
             for_outbox=self.app.config.outbox,
-            is_canceled=partial(sending.is_canceled, self.app),
+            find=partial(sending.sent_call, self.app),
         )
         return Outgoing(key, is_new, template, payload)
 

@@ -18,6 +18,13 @@ class Tenancy(Protocol):
     def can_see(self, tags: Iterable[str]) -> bool: ...
 
 
+class SentCall(NamedTuple):
+    """What the outbox or Orbit knows of an earlier call."""
+
+    tags: Collection[str]
+    is_canceled: bool  # A cancel has ended its task, or is about to.
+
+
 class Call(NamedTuple):
     """A call of a task, as its workflow sees it."""
 
@@ -26,13 +33,13 @@ class Call(NamedTuple):
     kwargs: Mapping[str, object]
     # The arguments as they enter a key, by their repr. Stored keys depend on this form, so it cannot change.
     key_content: object
-    tenancy: Tenancy
+    tenancy: Tenancy | None  # None for a child, which has its parent's tenant
     is_sensitive: bool
     aliases: Sequence[str] = ()
     key: str | None = None  # the idempotency key that the caller has chosen
     tags: Collection[str] | None = None  # None if they are not known yet
     is_merged: bool = False  # It is debounced or unique.
-    is_canceled: Callable[[str], bool] = lambda key: False  # whether the task that has this key was canceled
+    find: Callable[[str], SentCall | None] = lambda key: None  # looks up the earlier call that has a key
 
 
 class Caller(Protocol):

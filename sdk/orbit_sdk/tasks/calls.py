@@ -104,9 +104,9 @@ class CallBuilder:
         content: object,
         *,
         for_outbox: bool,
-        is_canceled: Callable[[str], bool],
+        find: Callable[[str], workflow_calls.SentCall | None],
     ) -> tuple[str, bool]:
-        """Return the idempotency key, and whether it is random. Only a workflow needs `content` and `is_canceled`."""
+        """Return the idempotency key, and whether it is random. Only a workflow needs `content` and `find`."""
         key = self._scope.idempotency_key(self._options.key_for(args, kwargs, self._parameters))
         workflow = workflow_calls.current()
         if workflow is not None:
@@ -121,7 +121,7 @@ class CallBuilder:
                 key=key,
                 tags=template.tags,
                 is_merged=template.debounce is not None or template.unique_key is not None,
-                is_canceled=is_canceled,
+                find=find,
             )
             key = workflow.key_for(call)
         if key is not None:

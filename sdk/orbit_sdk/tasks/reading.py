@@ -1,7 +1,7 @@
 """Reads a task, and describes a search by tag, for Django results and App handles alike."""
 
 import heapq
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 from itertools import islice
@@ -14,6 +14,7 @@ from orbit_sdk.errors import NotFound
 from orbit_sdk.models.children import ChildCounts
 from orbit_sdk.models.tasks import Attempt, Task
 from orbit_sdk.models.waits import WaitingFor
+from orbit_sdk.models.workflow_calls import SentCall
 from orbit_sdk.states import TaskState
 lazy from orbit_sdk.client.blocking import OrbitClient
 
@@ -37,14 +38,17 @@ class TaskReader:
         """Like `task`, but with `waiting` even in a subclass."""
         return self.client.get_task(task_id)
 
-    def is_canceled(self, task_id: str, *, has_unsent_cancel: bool = False) -> bool:
-        """Whether the task exists, and a cancel has ended it or is about to."""
+    def sent_call(self, task_id: str, has_unsent_cancel: Callable[[str], bool] = lambda _: False) -> SentCall | None:
+        """Describe a task for a workflow that repeats its call. `has_unsent_cancel` takes the task's own ID."""
         try:
             task = self.task(task_id)
+            is_stopping = task.state in CANCELABLE and has_unsent_cancel(task.task_id)
+            if task.state in CANCELABLE and not is_stopping:
+                task = self.task(task_id)  # A relay may have delivered the cancel between the two reads.
         except NotFound:
-            return False
-        is_stopping = task.state in CANCELABLE and (task.cancel_requested or has_unsent_cancel)
-        return is_stopping or task.state is TaskState.CANCELED
+            return None
+        is_stopping |= task.state in CANCELABLE and task.cancel_requested
+        return SentCall(task.tags, is_stopping or task.state is TaskState.CANCELED)
 
     def attempts(self, task_id: str) -> list[Attempt]:
         """The task's attempts, oldest first."""

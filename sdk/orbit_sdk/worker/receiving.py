@@ -33,6 +33,7 @@ from orbit_sdk.worker.session.attempts import Attempt, StepReport
 from orbit_sdk.worker.session.lease_clock import LeaseClock, elapsed
 from orbit_sdk.worker.session.messages import Profile
 from orbit_sdk.worker.session.protocol import WorkerProtocol
+from orbit_sdk.worker.workflows.interruption import interrupts_itself
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
 from orbit_sdk.worker.workflows.steps import Steps
 
@@ -80,7 +81,7 @@ class ActiveAttempts:
             # Orbit repeats a cancel with each renewal and step, which must not interrupt a coroutine's cleanup.
             is_repeat = reason == context.cancel_reason == "REQUESTED"
             context._cancel(reason)
-            if not is_repeat:
+            if not is_repeat and not interrupts_itself(context, reason, has_steps=context._steps is not None):
                 self._runners.coroutines.cancel(attempt.attempt_id)
             if self._run_in[attempt.attempt_id] is not RunIn.PROCESS:  # A child process is killed instead.
                 self.stuck.watch(attempt)

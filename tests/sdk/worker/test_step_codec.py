@@ -6,9 +6,10 @@ import pytest
 
 from orbit_sdk.contract.gathers import GatherPart, part_name
 from orbit_sdk.worker.workflows import step_codec
+from orbit_sdk.worker.workflows.child_matching import Fingerprint
 from orbit_sdk.worker.workflows.exception_records import record_of
 from orbit_sdk.worker.workflows.publishing import ChildOutcome
-from orbit_sdk.worker.workflows.step_codec import Fingerprint, GatherRecord, WrongFormat
+from orbit_sdk.worker.workflows.step_codec import GatherRecord, WrongFormat
 
 MIDNIGHT = datetime(2027, 1, 1, tzinfo=UTC)
 PARENT = "0123456789abcdef0123456789abcdef"
@@ -67,6 +68,7 @@ def test_an_exception_is_stored_with_its_step() -> None:
         "objects": {},
         "members": [],
         "is_complete": True,
+        "is_dynamic": False,
     }
     stored = {"step": "pay", "exception": exception}
     assert step_codec.encode_exception("pay", record_of(ValueError("no"))) == stored

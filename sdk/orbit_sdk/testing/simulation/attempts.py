@@ -12,6 +12,7 @@ from orbit_sdk.contract.limits import WITHOUT_JITTER
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode
 from orbit_sdk.encoding.values import marked
 from orbit_sdk.models.tasks import Task
+from orbit_sdk.states import RetryMode
 from orbit_sdk.testing.simulation.autocommit import imitated_autocommit
 from orbit_sdk.testing.simulation.rows import TaskRow, as_json
 from orbit_sdk.testing.simulation.store import Store
@@ -23,6 +24,7 @@ from orbit_sdk.worker.running.event_loops import is_in_event_loop
 from orbit_sdk.worker.running.execution import execute, execute_coroutine
 from orbit_sdk.worker.running.lasting_loop import lasting_loop
 from orbit_sdk.worker.running.system.forks import guarded_forks
+from orbit_sdk.worker.workflows.interruption import interrupts_itself
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
 from orbit_sdk.worker.workflows.records import Record
 from orbit_sdk.worker.workflows.steps import Steps
@@ -95,7 +97,7 @@ class LocalAttempt:
 
     async def _run_coroutine(self) -> Report:
         self._coroutine = asyncio.current_task()
-        if self.context.cancel_reason is not None and self._coroutine is not None:
+        if self._needs_interrupting() and self._coroutine is not None:
             self._coroutine.cancel()  # A test has asked the attempt to stop in advance. A worker would do this too.
         return await execute_coroutine(self._handler, self.context, with_traceback=True)
 
@@ -123,8 +125,12 @@ class LocalAttempt:
         """Ask the handler to stop if its task was canceled, as a server's answer to a step does."""
         if self.context.cancel_reason is None and self._is_canceled():
             self.context._cancel("REQUESTED")
-            if self._coroutine is not None:
+            if self._coroutine is not None and self._needs_interrupting():
                 self._coroutine.get_loop().call_soon_threadsafe(self._coroutine.cancel)
+
+    def _needs_interrupting(self) -> bool:
+        reason = self.context.cancel_reason
+        return reason is not None and not interrupts_itself(self.context, reason, has_steps=self._handler.steps)
 
     def _crash_if(self, is_due: bool) -> None:
         """Raise Died if the crash is due or has happened before, because a dead worker records nothing more."""
@@ -144,4 +150,5 @@ def offer_of(store: Store, task: TaskRow) -> dict[str, Any]:
     origin = f"{first.task_id}:0"
     # Unlike `first`, this does not reach back past a replay that started over.
     offer["first_task_id"] = task.first_task_id
+    offer["repeatable"] = task.retry["mode"] == RetryMode.SAFE
     return offer | {"payload": task.document["payload"], "attempt": task.attempts, "origin": origin}

@@ -5,9 +5,9 @@ An operation is `Work`: a generator that yields each `Call` that blocks, so that
 Every attempt repeats its calls, so a child needs the same idempotency key each time. The handler's own calls are
 numbered, in a separate series (*scope*) for each step.
 
-A *branch* is a thread or an asyncio task that the handler starts. Its children's keys are derived from their content,
-so a changed child would look new and run twice. To prevent that, these keys are recorded. A recorded child is *reached*
-once this attempt has repeated its call, and a branch submits a new child only when all are reached.
+The order of *branches* (threads and asyncio tasks that the handler starts) depends on timing, and only some attempts of
+a workflow handle an exception. So such a child's key is derived from its content. A changed child would then look new
+and run twice, so it is recorded like a call of `enqueue()`.
 
 After a cancel, a `CancelCheck` refuses new children, except those that *undo* earlier work.
 
@@ -17,19 +17,23 @@ would survive a rollback. Submitted after the commit, it would be lost in a cras
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
+from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Protocol
 
-from orbit_sdk.contract.gathers import gather_key
+from orbit_sdk.contract.gathers import gather_key, key_prefix
 from orbit_sdk.errors import ConfigError, IdempotencyConflict, OrbitError
-from orbit_sdk.models import attempt_scope
+from orbit_sdk.models import attempt_scope, workflow_calls
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import Accepted, SubmitTask, Task
 from orbit_sdk.worker.databases.django_connections import has_own_transaction
 from orbit_sdk.worker.outcomes import STEP_CHANGED, ChildFailed, Fail
 from orbit_sdk.worker.workflows.cancellation import CancelCheck
+from orbit_sdk.worker.workflows.child_matching import Children, arguments_in
 from orbit_sdk.worker.workflows.children import ChildKeys, Parent, with_restored_result
+from orbit_sdk.worker.workflows.enqueues import Enqueues
 from orbit_sdk.worker.workflows.gathering import Gather
+from orbit_sdk.worker.workflows.publishing import ChildPublisher, repeated
 from orbit_sdk.worker.workflows.steps import Steps
 from orbit_sdk.worker.workflows.work import Call, Work
 
@@ -41,9 +45,13 @@ _IN_TRANSACTION = (
 
 class CancellableParent(Parent, Protocol):
     _steps: Steps | None
+    _publisher: ChildPublisher | None
     _child_keys: ChildKeys
     # The conflicts over keys that the SDK derived. If the handler does not catch one, the task fails with STEP_CHANGED.
     _conflicts: list[IdempotencyConflict]
+
+    @property
+    def _enqueues(self) -> Enqueues: ...
 
     def raise_if_cancelled(self) -> None: ...
 
@@ -65,10 +73,16 @@ def publish_child(
     """Submit one child, under `given_key` or a derived key. `pause` sleeps in the caller's thread or event loop."""
     keys, steps = parent._child_keys, parent._steps
     scope = check.scope(None if steps is None else steps.current)
-    if given_key is None and keys.is_in_branch():
-        return (yield from _Publication(parent, build(), check, is_in_transaction).run_in_branch(scope, pause))
+    if given_key is None and (keys.is_in_branch() or _is_in_exception_handler(parent, check)):
+        return (yield from _Publication(parent, build(), check, is_in_transaction, pause).run_by_content(scope))
     key = keys.next_numbered(scope) if given_key is None else keys.of_caller(given_key)
-    return (yield from _Publication(parent, build(), check, is_in_transaction).run(key, is_derived=given_key is None))
+    publication = _Publication(parent, build(), check, is_in_transaction, pause)
+    return (yield from publication.run(key, is_derived=given_key is None))
+
+
+def _is_in_exception_handler(parent: CancellableParent, check: CancelCheck) -> bool:
+    is_workflow = parent._steps is not None and workflow_calls.current() is not None
+    return is_workflow and not check.is_undo and parent._enqueues.position().handled is not None
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,35 +91,80 @@ class _Publication:
     child: SubmitTask
     check: CancelCheck
     is_in_transaction: bool
+    pause: Callable[[float], object]
 
     def run(self, key: str, *, is_derived: bool) -> Work:
         yield from self._move_on()
+        # Orbit will erase a sensitive child's payload, so only a record can show that it is the same after a deploy.
+        if is_derived and (self.child.sensitive or self.parent.task.sensitive) and self._can_be_recorded():
+            earlier_key = yield from self._recorded_key(key)
+            if earlier_key is not None:
+                return (yield from self._repeat(earlier_key))
         return (yield from self._submit(key, is_derived=is_derived))
 
-    def run_in_branch(self, scope: str | None, pause: Callable[[float], object]) -> Work:
+    def run_by_content(self, scope: str | None) -> Work:
         """Submit the child under a key that is derived from its content."""
         keys, steps = self.parent._child_keys, self.parent._steps
         key = keys.next_in_branch(scope, self.child)
         yield from self._move_on()
-        if self.parent.attempt > 1:  # An earlier SDK version may have given this child a numbered key.
-            arguments = (scope, key, self.child, self._find, self._send)
+        if self.parent.attempt > 1 or self.parent.task.first_task_id is not None:
+            # An earlier release may have given this child a numbered key.
+            arguments = (scope, key, self.child, self._find_in_any_run, self._send)
             accepted = yield Call(keys.repeat_numbered, arguments, blocks=True)
             if accepted is not None:
                 return accepted
-        # A child in a step, or one that undoes, is not recorded, because later attempts might never reach it.
-        if steps is None or steps.may_be_in_step or self.check.is_undo:
+        if steps is None or not self._can_be_recorded():
             return (yield from self._submit(key, is_derived=True))
 
         recorded = steps.branch_children
-        # If this child is neither recorded nor in Orbit, it may be a changed form of a recorded one that this attempt
-        # has not reached. So wait for the other branches to reach those, and raise `changed` if they do not.
-        if not recorded.reach(key) and recorded.unreached and not (yield from self._exists(key)):
+        is_unrecorded = not recorded.reach(key) and keys.is_in_branch()
+        if is_unrecorded and recorded.unreached and not (yield from self._exists(key)):
             advice = "compute values that vary in a step, or pass a key="
             changed = Fail(STEP_CHANGED, f"an earlier attempt published other children in its branches: {advice}")
-            yield from steps.wait_for_branches(lambda: bool(recorded.unreached), changed, self.check, pause)
-        accepted = yield from self._submit(key, is_derived=True)
-        yield from recorded.record(key, self.child.handler)
-        return accepted
+            yield from steps.wait_for_branches(lambda: bool(recorded.unreached), changed, self.check, self.pause)
+        earlier_key = yield from self._recorded_key(key)
+        if earlier_key is not None:
+            return (yield from self._repeat(earlier_key))
+        return (yield from self._submit(key, is_derived=True))
+
+    def _can_be_recorded(self) -> bool:
+        # Later attempts might never reach a child in a step, or one that undoes.
+        steps = self.parent._steps
+        return steps is not None and not steps.may_be_in_step and not self.check.is_undo
+
+    def _recorded_key(self, key: str) -> Work:
+        """Return the key that an earlier attempt has recorded for this child. Or record `key`, and return None."""
+        child, keys = self.child, self.parent._child_keys
+        arguments = arguments_in(child.payload)
+        call = workflow_calls.Call(
+            task=child.handler,
+            args=[arguments],
+            kwargs={},
+            key_content=None,
+            tenancy=None,
+            is_sensitive=child.sensitive,
+            aliases=self.parent._require_publisher().aliases.get(child.handler, ()),
+        )
+        may_record = not self.check.refuses and not self.is_in_transaction
+        suffix = yield from self.parent._enqueues.publish(call, keys.suffix_of(key), self.pause, may_record=may_record)
+        return None if suffix is None else keys.with_suffix(suffix)
+
+    def _repeat(self, key: str) -> Work:
+        """Submit a child that its record shows to be unchanged, so that a conflict is only about its options."""
+        try:
+            return (yield from self._submit(key, is_derived=True))
+        except IdempotencyConflict as conflict:
+            if conflict.detail("task_id") is None:
+                raise
+            return repeated(conflict, self.child.queue, datetime.now(UTC))
+
+    def _find_in_any_run(self, key: str) -> Task | None:
+        """Return the child that has this key, or that had it in the task whose work a replay continues."""
+        first_task_id = self.parent.task.first_task_id
+        found = self._find(key)
+        if found is None and first_task_id is not None:
+            return self._find(key_prefix(first_task_id) + self.parent._child_keys.suffix_of(key))
+        return found
 
     def _move_on(self) -> Work:
         """Record the exceptions of steps that the task has caught, because the child may depend on them."""
@@ -168,14 +227,15 @@ def gather_children(
     return_exceptions: bool,
 ) -> Work:
     """Return the work of `ctx.gather`. The call is numbered now, because the work may run later in another branch."""
-    naming = steps.name_gather(name, children, check, strict=strict)
-    return _gather(parent, steps, children, check, naming, strict=strict, return_exceptions=return_exceptions)
+    described = Children(children, {} if parent._publisher is None else parent._publisher.aliases)
+    naming = steps.name_gather(name, described, check, strict=strict)
+    return _gather(parent, steps, described, check, naming, strict=strict, return_exceptions=return_exceptions)
 
 
 def _gather(
     parent: CancellableParent,
     steps: Steps,
-    children: list[SubmitTask],
+    described: Children,
     check: CancelCheck,
     naming: Work,
     *,
@@ -184,6 +244,7 @@ def _gather(
 ) -> Work:
     publisher = parent._require_publisher()  # A context without a client is refused even if there are no children.
     name = yield from naming
+    children = described.tasks
     if not children:
         return []
     if check.is_undo:
@@ -195,7 +256,7 @@ def _gather(
 
     gather = Gather(
         name=name,
-        children=children,
+        children=described,
         submit=submit,
         read_tasks=partial(call_publisher, parent, publisher.tasks),
         read_outcomes=partial(call_publisher, parent, publisher.outcomes),

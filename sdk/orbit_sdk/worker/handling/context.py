@@ -9,8 +9,8 @@ import inspect
 import logging
 import threading
 import time
-from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -25,6 +25,7 @@ from orbit_sdk.contract.limits import PROGRESS_MESSAGE_LENGTH_MAX
 from orbit_sdk.encoding.names import result_id_field
 from orbit_sdk.encoding.text_forms import seconds_of
 from orbit_sdk.errors import ConfigError, IdempotencyConflict, InvalidRequest, WaitTimeout
+from orbit_sdk.models import workflow_calls
 from orbit_sdk.models.tasks import Accepted, RetryPolicy, SubmitTask, checked_retry
 from orbit_sdk.worker.databases.django_connections import is_in_a_django_project
 from orbit_sdk.worker.handling.atomic import atomic_step
@@ -37,6 +38,7 @@ from orbit_sdk.worker.workflows.cancellation import REQUESTED, CancelCheck, Canc
 from orbit_sdk.worker.workflows.children import ChildKeys, TaskDefinition, adopt, build_child
 from orbit_sdk.worker.workflows.children import ChildOptions as ChildOptions
 from orbit_sdk.worker.workflows.enqueues import Enqueues
+from orbit_sdk.worker.workflows.interruption import Interruption
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
 from orbit_sdk.worker.workflows.step_options import (
     After,
@@ -52,6 +54,7 @@ from orbit_sdk.worker.workflows.step_options import (
 from orbit_sdk.worker.workflows.step_retries import StepRetry
 from orbit_sdk.worker.workflows.step_values import StepValues
 from orbit_sdk.worker.workflows.steps import Steps
+from orbit_sdk.worker.workflows.ungathered import Ungathered, not_gathered, without
 from orbit_sdk.worker.workflows.waits import NO_DEFAULT, checked_signals
 from orbit_sdk.worker.workflows.work import CoroutineSteps, Work, aperform, perform
 
@@ -95,9 +98,10 @@ class Context:
         self._cancel_reason: str | None = None
         self._cancelled: threading.Event | None = None  # created by the first `wait_cancelled`
         self._cancellation = Cancellation()  # decides which operations may still begin after a cancel
+        self._interruption = Interruption(self._cancellation, self._coroutine_steps)
         self._child_keys = ChildKeys(task.task_id)
         self._conflicts: list[IdempotencyConflict] = []  # raised by calls of `publish` without a key
-        self._ungathered: Counter[str] = Counter()  # by handler, the children that `gather` has not received
+        self._ungathered = Ungathered()
         self._lock = threading.Lock()
 
     def __repr__(self) -> str:
@@ -139,6 +143,7 @@ class Context:
     def raise_if_cancelled(self) -> None:
         """Raise Cancelled if the attempt should stop. The attempt is then reported as CANCELED."""
         if self._cancel_reason is not None:
+            self._cancellation.has_noticed = True
             raise Cancelled(self._cancel_reason)
 
     def wait_cancelled(self, timeout: float | None = None) -> bool:
@@ -153,12 +158,15 @@ class Context:
     def _cancel(self, reason: str) -> None:
         """Ask the handler to stop. The first reason is kept, unless the lease is lost later."""
         with self._lock:
+            is_new_request = reason == REQUESTED and not self._cancellation.is_requested
             self._cancellation.is_requested |= reason == REQUESTED
             self._cancellation.has_lost_lease |= reason == "LEASE_LOST"
             if self._cancel_reason is None or reason == "LEASE_LOST":
                 self._cancel_reason = reason
             if self._cancelled is not None:
                 self._cancelled.set()
+        if is_new_request:
+            self._interruption.request()
 
     @property
     def deadline(self) -> datetime | None:
@@ -263,13 +271,15 @@ class Context:
         retry = self._retry_of_step(name, options.retry)
         values = self._step_values(name, function)
         is_atomic = options.atomic is not False
+        store: Callable[[object], object] = partial(self._require_gathered_in, name, values.store)
         if is_atomic:
-            function = atomic_step(self, steps, name, function, options.atomic, once=once, store=values.store)
-        # An atomic step has already converted its result, before its commit.
-        store = (lambda value: value) if is_atomic else values.store
+            function = atomic_step(self, steps, name, function, options.atomic, once=once, store=store)
+            store = lambda value: value  # noqa: E731 (The step converts its result itself, before its commit.)
         function = self._adapt_step(function)
         refused = exception_classes(options.refused)
         check = self._cancellation.check_for_caller()
+        if steps.in_coroutine:
+            function = self._interruption.step(function, is_protected=once or is_atomic or check.is_undo)
         run_step = partial(steps.step, once=once, refused=refused, store=store, reconcile=reconcile, retry=retry)
 
         def work() -> Work:
@@ -352,6 +362,8 @@ class Context:
     async def _await_handler[T](self, handler: Awaitable[T]) -> T:
         """Await an async handler and its outstanding steps. Return its result, or raise what ends the attempt."""
         self._is_async = True
+        if self.task.repeatable:
+            handler = self._interruption.watch(handler)
         try:
             with self._child_keys.in_handler(), self._cancellation.in_event_loop():
                 result = await (handler if self._steps is None else self._steps.await_handler(handler))
@@ -395,15 +407,33 @@ class Context:
             self._steps.require_no_wait()
             self._cancellation.raise_if_ignored()
             self._enqueues.require_unchanged()
-        if self._ungathered:
+        if self._cancel_reason is None:
             self._require_gathered()
 
     def _require_gathered(self) -> None:
-        skipped = 0 if self._steps is None else self._steps.skipped_children()
-        if self._ungathered.total() > skipped and self._cancel_reason is None:
-            problem = f"the task returned without gathering its child {min(self._ungathered)}"
-            advice = "pass it to gather(), or use publish() to submit it without waiting"
-            raise Fail("NOT_AWAITED", f"{problem}, and child() alone submits nothing: {advice}")
+        children = self._ungathered.described_in(None)
+        skipped = self._steps.skipped_gathers() if children and self._steps is not None else []
+        if skipped:  # They may have been gathered inside a step.
+            publisher = self._require_publisher()
+            submitted = publisher.tasks([task_id for gather in skipped for task_id in gather.task_ids])
+            children = [] if submitted is None else without(children, submitted, publisher.aliases)
+        if children:
+            raise not_gathered("the task", children[0])
+
+    def _require_gathered_in(self, step: str, store: Callable[[object], object], value: object) -> object:
+        """Convert a step's result, unless it has left a child. Later attempts would skip the step, and not notice."""
+        children = self._ungathered.described_in(step)
+        if children and self._cancel_reason is None:
+            raise self._require_steps().stop(not_gathered(f"step {step!r}", children[0]))
+        return store(value)
+
+    def patched(self, name: str) -> bool:
+        """Whether this run takes the code that a deploy has added here: `if ctx.patched("check"): ctx.step(…)`.
+
+        It is false in a run that passed this point before the call existed, and otherwise true. The answer is recorded
+        under `name`, and never changes. In a coroutine, it needs no `await`.
+        """
+        return self._require_steps().patched(name)
 
     def _require_steps(self) -> Steps:
         if self._steps is None:
@@ -425,13 +455,14 @@ class Context:
         uses its own queue and options, except `key`.
 
         The idempotency key is derived from the parent's task ID and the call's sequence number, so a retried parent
-        does not create duplicates. In a thread or an asyncio task, the child's content replaces that number. So does
-        `key`, which must be unique among the parent's children. A submission with an unknown outcome is retried. In an
-        atomic task or step, the child is submitted after the commit. In any other transaction, it raises ConfigError.
+        does not create duplicates. In a thread, an asyncio task or a workflow's exception handler, the child's content
+        replaces that number. So does `key`, which must be unique among the parent's children. A submission with an
+        unknown outcome is retried. In an atomic task or step, the child is submitted after the commit. In any other
+        transaction, it raises ConfigError.
 
         Raises ApiError if Orbit rejects the child: FailedPrecondition if this is no longer the parent's current
-        attempt, or IdempotencyConflict if an earlier attempt used the key with different content. Without `key`, an
-        uncaught conflict fails the task with STEP_CHANGED.
+        attempt, or IdempotencyConflict if an earlier attempt used the key for another task or other arguments.
+        Without `key`, an uncaught conflict fails the task with STEP_CHANGED.
         """
         build = partial(build_child, self, handler, payload, options)
         check = self._cancellation.check_for_caller()
@@ -480,8 +511,7 @@ class Context:
         The `debounce` and `unique` of a task's definition do not apply, because the parent needs this child's result.
         """
         child = build_child(self, handler, payload, options)
-        with self._lock:
-            self._ungathered[child.handler] += 1
+        self._ungathered.add(child, workflow_calls.step_name())
         return replace(child, debounce=options.get("debounce"), unique_key=None)
 
     @gather_method
@@ -506,8 +536,7 @@ class Context:
         differ: equal children get their own results, and the others get the remaining results in order.
         """
         adopted = adopt(self, children)
-        with self._lock:
-            self._ungathered -= Counter(child.handler for child in adopted)
+        self._ungathered.remove(adopted)
         steps = self._require_steps()
         check = self._cancellation.check_for_caller()
         work = gather_children(self, steps, adopted, check, name, strict=strict, return_exceptions=return_exceptions)
@@ -555,6 +584,10 @@ class AttemptState:
     def adapt_steps(self, adapt: Callable[[StepFunction], StepFunction]) -> None:
         """Let `adapt` replace the function of each step, after the step's options have been applied to it."""
         self._context._adapt_step = adapt
+
+    def uninterrupted(self) -> AbstractContextManager[None]:
+        """Keep a cancel from interrupting an async task during the block."""
+        return self._context._interruption.protected()
 
     def convert_step_values(self, values: type[StepValues]) -> None:
         self._context._step_values = values

@@ -66,6 +66,8 @@ class CallRecords:
             released.update(value.get("released", ()))
         self._series = {record.series for record in self._by_id.values()}
         self._earlier_ids = frozenset(self._by_id)
+        self._released_ids = released
+        self._reached_ids: set[str] = set()
         # The unreached calls, in their order, by series and arguments, and by series and place.
         self._by_arguments: dict[tuple[str, str], dict[str, CallRecord]] = defaultdict(dict)
         self._by_place: dict[tuple[str, str], dict[str, CallRecord]] = defaultdict(dict)
@@ -91,7 +93,13 @@ class CallRecords:
         """Return the first unreached call that `call` may be a changed form of."""
         return next(iter(self._by_place.get((call.series, call.place), {}).values()), None)
 
+    def is_reached(self, call_id: str) -> bool | None:
+        """Return None for a call that this attempt need not repeat."""
+        is_due = call_id in self._earlier_ids and call_id not in self._released_ids
+        return call_id in self._reached_ids if is_due else None
+
     def reach(self, record: CallRecord) -> None:
+        self._reached_ids.add(record.id)
         self._by_arguments.get((record.series, record.arguments), {}).pop(record.id, None)
         self._by_place.get((record.series, record.place), {}).pop(record.id, None)
 

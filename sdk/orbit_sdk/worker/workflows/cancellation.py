@@ -33,6 +33,7 @@ class Cancellation:
     def __init__(self) -> None:
         self.is_requested = False
         self.has_lost_lease = False
+        self.has_noticed = False  # The task's code has asked, and has learned of the cancel.
         self.has_refused = False  # An operation has raised Cancelled.
         self.has_undone = False  # An operation that undoes has begun.
 
@@ -43,6 +44,7 @@ class Cancellation:
     def notice(self) -> None:
         """Treat the caller's later work as undoing, if the task was canceled."""
         if self.is_requested:
+            self.has_noticed = True
             _undoing.set(self)
 
     def raise_if_ignored(self) -> None:

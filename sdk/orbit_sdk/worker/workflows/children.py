@@ -16,8 +16,9 @@ from orbit_sdk.models.debounce import Debounce
 from orbit_sdk.models.tasks import Accepted, RetryPolicy, SequenceOnFailure, SubmitTask, Task, checked_tags
 from orbit_sdk.worker.workflows.branches import current_task
 from orbit_sdk.worker.workflows.caller import Caller
+from orbit_sdk.worker.workflows.child_matching import content_of
 from orbit_sdk.worker.workflows.publishing import ChildOutcome, ChildPublisher
-from orbit_sdk.worker.workflows.step_codec import content_of, digest
+from orbit_sdk.worker.workflows.step_codec import digest
 
 type TaskDefinition = Any
 
@@ -102,9 +103,7 @@ def submission_of_child(
         kinds = "a name or a task of an App or of Django"
         raise TypeError(f"a child's handler must be {kinds}, not {type(task).__name__}")
     submission: SubmitTask = task.request(args, kwargs)
-    if task.priority is not None:
-        # Releases before 1.6.0 left the priority out, so after a conflict the publisher tries the child without it.
-        publisher.declared_priorities.add((submission.handler, task.priority))
+    publisher.note_aliases(submission.handler, task.options.aliases)
     # With None, the child inherits the parent's priority instead of the App's default.
     return replace(submission, priority=task.priority)
 
@@ -186,6 +185,13 @@ class ChildKeys:
     def is_in_branch(self) -> bool:
         return self._handler not in (None, _current_place())
 
+    def suffix_of(self, key: str) -> str:
+        """Return the part of a key that stays the same in a replay."""
+        return key.removeprefix(self._prefix)
+
+    def with_suffix(self, suffix: str) -> str:
+        return self._prefix + suffix
+
     def of_caller(self, given: str) -> str:
         return f"{self._prefix}={given}"
 
@@ -210,7 +216,7 @@ class ChildKeys:
     def repeat_numbered(
         self, scope: str | None, key: str, child: SubmitTask, find: Find, submit: Callable[[str], Accepted]
     ) -> Accepted | None:
-        """Resubmit a branch's child under the numbered key that a release before 2.0.0 gave it.
+        """Resubmit the child of a branch or an exception handler under the numbered key of an earlier release.
 
         `key` is the one that this release derives from the child's content. Return None if `key` already has a task, or
         if no earlier numbered child matches.

@@ -33,8 +33,9 @@ from orbit_sdk.worker.workflows.caller import Caller
 from orbit_sdk.worker.workflows.cancellation import CancelCheck, Cancellation
 from orbit_sdk.worker.workflows.step_codec import digest
 from orbit_sdk.worker.workflows.steps import Steps
-from orbit_sdk.worker.workflows.work import CoroutineSteps, aperform, perform
+from orbit_sdk.worker.workflows.work import CoroutineSteps, Work, aperform, perform
 
+_CHILD = "child "  # begins the ID of a child's record, which ends with the suffix of its key
 _ADVICE = (
     "Compute varying arguments, and the data that decides which calls are made, in a step. To continue, restore the "
     "earlier call and replay the task. Or replay it with --skip-changed-calls, to take this call for the earlier one"
@@ -90,7 +91,7 @@ class Keys:
 
     def other_tenant(self, call: Call) -> str | None:
         """Return the call's tenant, unless it is the workflow's own."""
-        return None if call.tenancy.can_see(self._task.tags) else call.tenancy.tenant
+        return None if call.tenancy is None or call.tenancy.can_see(self._task.tags) else call.tenancy.tenant
 
 
 class Enqueues:
@@ -127,14 +128,16 @@ class Enqueues:
                 record = self._by_arguments(call, position, can_wait=can_wait)
             else:
                 record = self._by_number(call, position)
+            self._records.reach(record)
             may_be_canceled = not self.is_first_attempt and self._records.cancels.may_cover(call)
         records = [record]
         while call.key is None:
             again = CallRecord(self.keys.next_generation(records[-1].id))
-            is_canceled = partial(call.is_canceled, self.keys.key(records[-1].id))
+            is_canceled = partial(_is_canceled, call, self.keys.key(records[-1].id))
             if self._records.get(again.id) is None and not (may_be_canceled and is_canceled()):
                 break
             records.append(again)
+            self._records.reach(again)
         new_records = [record for record in records if self._records.get(record.id) is None]
         if new_records:
             position.check.before_new_work()
@@ -143,10 +146,31 @@ class Enqueues:
                 self._records.add(record)
         return call.key or self.keys.key(records[-1].id), new_records
 
-    def _describe(self, call: Call, position: _Position) -> tuple[str, CallRecord]:
+    def publish(self, call: Call, suffix: str, pause: Callable[[float], object], *, may_record: bool) -> Work:
+        """Return the suffix of the key that an earlier attempt has given this child, or None for a new child.
+
+        A new one is recorded with `suffix`, unless it is about to be refused.
+        """
+        position = self.position()
+        can_wait = pause is asyncio.sleep or not self.steps.in_coroutine
+        while True:
+            try:
+                with self.lock:
+                    record = self._by_arguments(call, position, can_wait=can_wait, child_id=_CHILD + suffix)
+                break
+            except _MayBeChanged as doubt:
+                find_change = partial(self.change_of, call, doubt.record)
+            yield from self.steps.wait_for_calls(find_change, position.check, pause)
+        earlier = self._records.get(record.id)
+        if earlier is None and may_record:
+            self._records.add(record)
+            yield from self._records.write([record])
+        return record.id.removeprefix(_CHILD) if earlier == record else None
+
+    def _describe(self, call: Call, position: _Position, *, is_child: bool = False) -> tuple[str, CallRecord]:
         """Return the name under which the call is counted, and its record without an ID."""
         series_by_name = {
-            name: digest([ascii((name, *position.circumstances, position.is_in_branch))])
+            name: digest([ascii((name, *position.circumstances, position.is_in_branch, is_child))])
             for name in (call.task, *call.aliases)
         }
         # After a deploy has renamed the task, its series continues under the former name.
@@ -164,9 +188,11 @@ class Enqueues:
             raise self.steps.stop(_changed(call, earlier, record))
         return record
 
-    def _by_arguments(self, call: Call, position: _Position, *, can_wait: bool) -> CallRecord:
+    def _by_arguments(
+        self, call: Call, position: _Position, *, can_wait: bool, child_id: str | None = None
+    ) -> CallRecord:
         """Find the call among the unreached ones, because its number depends on timing, or on which steps fail."""
-        name, record = self._describe(call, position)
+        name, record = self._describe(call, position, is_child=child_id is not None)
         earlier = self._records.unreached_equal(record)
         if earlier is not None:
             self._records.reach(earlier)
@@ -175,7 +201,8 @@ class Enqueues:
             self._require_new(call, record, position, can_wait=can_wait)
             series = (name, None, *position.circumstances, call.key_content if position.is_in_branch else None)
             call_ids = (self.keys.next_id(series, self._counts) for _ in count())
-            record = record._replace(id=next(call_id for call_id in call_ids if self._records.get(call_id) is None))
+            free_ids = (call_id for call_id in call_ids if self._records.get(call_id) is None)
+            record = record._replace(id=child_id or next(free_ids))
         if position.handled is not None and not self.steps.exception_records(position.handled):
             self._records.add_handler(record.id, position.handled)
         return record
@@ -184,11 +211,20 @@ class Enqueues:
         earlier = self._records.unreached_in_place_of(record)
         if earlier is None:
             return
-        if not position.is_in_branch:
-            raise self.steps.stop(_changed(call, earlier, record))
-        if can_wait:
+        if position.is_in_branch and can_wait:
             raise _MayBeChanged(call, record)
+        if not position.is_in_branch or not self._may_be_reached_by_others(position):
+            raise self.steps.stop(_changed(call, earlier, record))
         self._unconfirmed.append((call, record))
+
+    def _may_be_reached_by_others(self, position: _Position) -> bool:
+        """Whether another branch may yet make the unreached call. It must follow the same step or wait."""
+        if position.task is None:  # Nothing shows what other threads are about to do.
+            return True
+        others = asyncio.all_tasks(position.task.get_loop()) - {position.task, self.steps.handler_task}
+        scopes = (attempt_scope.of(task.get_context()) for task in others)
+        own = (scope for scope in scopes if getattr(scope.workflow_caller, "enqueues", None) is self)
+        return any(scope.follows == position.follows for scope in own)
 
     def change_of(self, call: Call, record: CallRecord) -> Fail | None:
         """Return the error for a branch's new call, as long as it may be a changed form of an unreached one."""
@@ -218,6 +254,7 @@ class Enqueues:
         """Cancel between steps. A tag is canceled only once, or each attempt would cancel the calls made since."""
         with self.lock:
             cancel_id = self.keys.next_id(("cancel", target, is_tag), self._counts)
+            self._records.reach(CallRecord(cancel_id))
         if self._records.is_from_earlier_attempt(cancel_id):
             return None if is_tag else send()
         canceled = send()
@@ -323,6 +360,7 @@ class InStep(_Caller):
     step: str
     is_first_try: bool
     counts: Counter[str] = field(default_factory=Counter)
+    former_counts: Counter[str] = field(default_factory=Counter)
     cancels: Cancels = field(default_factory=Cancels)
 
     def key_for(self, call: Call) -> str | None:
@@ -331,14 +369,24 @@ class InStep(_Caller):
         if call.key is not None or call.is_merged:
             return call.key
         keys = self.enqueues.keys
+        call_id = self._next_id(call)
+        if not self.is_first_try and self.cancels.may_cover(call):
+            while _is_canceled(call, keys.key(call_id)):
+                call_id = keys.next_generation(call_id)
+        return keys.key(call_id)
+
+    def _next_id(self, call: Call) -> str:
+        keys = self.enqueues.keys
         series: tuple[object, ...] = (call.task, self.step, *self._position().circumstances, call.key_content)
         tenant = keys.other_tenant(call)
         with self.enqueues.lock:
             call_id = keys.next_id(series if tenant is None else (*series, tenant), self.counts)
-        if not self.is_first_try and self.cancels.may_cover(call):
-            while call.is_canceled(keys.key(call_id)):
-                call_id = keys.next_generation(call_id)
-        return keys.key(call_id)
+            if tenant is None or call.tenancy is None or self.is_first_try:
+                return call_id
+            former_id = keys.next_id(series, self.former_counts)
+        # Release 2.0.0 left the tenant out of the key, and may have made the step's earlier tries.
+        earlier = call.find(keys.key(former_id))
+        return former_id if earlier is not None and call.tenancy.can_see(earlier.tags) else call_id
 
     def together(self) -> AbstractContextManager[None]:
         return nullcontext()
@@ -350,6 +398,11 @@ class InStep(_Caller):
         self.check()
         self.cancels.add(target, is_tag=is_tag)
         return send()
+
+
+def _is_canceled(call: Call, key: str) -> bool:
+    earlier = call.find(key)
+    return earlier is not None and earlier.is_canceled
 
 
 def _outlasts_lease(position: _Position) -> bool:

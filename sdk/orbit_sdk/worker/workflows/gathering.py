@@ -13,6 +13,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from functools import cached_property
 from itertools import count, islice
 from typing import Any
 
@@ -21,14 +22,15 @@ from orbit_sdk.contract.limits import PAYLOAD_BYTES_MAX
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode, encode_text
 from orbit_sdk.encoding.values import marked
 from orbit_sdk.errors import IdempotencyConflict, PayloadTooLarge
-from orbit_sdk.models.tasks import SubmitTask, Task
+from orbit_sdk.models.tasks import Task
 from orbit_sdk.worker.outcomes import STEP_CHANGED, Fail
 from orbit_sdk.worker.workflows import step_codec
 from orbit_sdk.worker.workflows.caller import OfferedTask
+from orbit_sdk.worker.workflows.child_matching import Children, Fingerprint, difference
 from orbit_sdk.worker.workflows.journal import Journal
 from orbit_sdk.worker.workflows.publishing import BacklogFull, ChildOutcome
 from orbit_sdk.worker.workflows.records import RecordValues
-from orbit_sdk.worker.workflows.step_codec import Fingerprint, GatherRecord, content_of, positions
+from orbit_sdk.worker.workflows.step_codec import GatherRecord
 from orbit_sdk.worker.workflows.waits import Waits
 from orbit_sdk.worker.workflows.work import Admit, Call, Work
 
@@ -42,7 +44,7 @@ _RECORD_BYTES = 200  # An allowance for the record of a whole gather, apart from
 @dataclass(frozen=True, slots=True)
 class Gather:
     name: str
-    children: Sequence[SubmitTask]
+    children: Children
     submit: Callable[[Sequence[int]], Sequence[str]]  # takes the positions of the children to submit
     read_tasks: Callable[[Sequence[str]], Sequence[Task] | None]  # None if a task has been pruned
     read_outcomes: Callable[[Sequence[str]], Sequence[ChildOutcome] | None]  # None if a child has not ended
@@ -74,16 +76,16 @@ class Gathers:
         return [outcomes[position] for position in order]
 
     def _submit_children(self, gather: Gather) -> Work:
-        fingerprint = Fingerprint.of(gather.children)
+        fingerprint = gather.children.fingerprint
         parts = GatherParts(gather.name, self._journal.done)
-        if not parts.have_order(fingerprint.ordered):
+        if not parts.have_order(gather.children):
             raise children_changed(gather.name)
         unchecked = parts.unchecked
         if unchecked:
             yield from _require_same_children(gather, unchecked)
         self._check_limits(gather, fingerprint)
         task_ids = parts.task_ids
-        missing = [position for position in range(len(gather.children)) if position not in task_ids]
+        missing = [position for position in range(len(gather.children.tasks)) if position not in task_ids]
         try:
             submitted = yield Call(gather.submit, (missing,), blocks=True)
         except IdempotencyConflict as conflict:
@@ -91,7 +93,7 @@ class Gathers:
             raise children_changed(gather.name) from conflict
         except BacklogFull as full:
             accepted = {missing[index]: task_id for index, task_id in full.accepted.items()}
-            yield from self._wait_for_capacity(gather, parts, fingerprint.ordered, accepted)
+            yield from self._wait_for_capacity(gather, parts, fingerprint.ordered_calls, accepted)
             raise full.refusal from None
         task_ids.update(zip(missing, submitted, strict=True))
         children = [task_ids[position] for position in sorted(task_ids)]
@@ -100,14 +102,14 @@ class Gathers:
 
     def _check_limits(self, gather: Gather, fingerprint: Fingerprint) -> None:
         """Raise the errors that would otherwise come after some of the children have been submitted."""
-        for position, child in enumerate(gather.children):
+        for position, child in enumerate(gather.children.tasks):
             if (size := len(encode(child.payload))) > PAYLOAD_BYTES_MAX:
                 field = f"children[{position}].payload"
                 reason = f"must be at most {PAYLOAD_BYTES_MAX} bytes, not {size}"
                 message = f"{field}: {reason}"
                 details = [{"field": field, "reason": reason}]
                 raise PayloadTooLarge(code="PAYLOAD_TOO_LARGE", status=413, message=message, details=details)
-        count = len(gather.children)
+        count = len(gather.children.tasks)
         placeholder_ids = ["0" * 32] * count
         record = GatherRecord(self._task_id, str(fingerprint), placeholder_ids).encode()
         what = f"the IDs of the {count} children of {gather.name!r}"
@@ -122,7 +124,7 @@ class Gathers:
         if accepted:
             # The end of its children makes room in the queue, so the task is woken then, or else after a while.
             part = new_part(self._task_id, order, accepted)
-            if fits_step_limits(part, self._journal, len(gather.children)):
+            if fits_step_limits(part, self._journal, len(gather.children.tasks)):
                 yield from self._journal.record(parts.next_step_name, part)
                 raise self._waits.suspended(until=self._now() + CAPACITY_POLL_MAX, children=True) from None
         elif parts.has_part_of(self._task_id):
@@ -136,24 +138,22 @@ class Gathers:
 
         `fingerprint` is empty in a record of release 1.0.0.
         """
-        if len(task_ids) != len(gather.children):
-            raise children_changed(gather.name)
+        children = gather.children
+        if len(task_ids) != len(children.tasks):
+            raise children_changed(gather.name, f"there were {len(task_ids)}, and are now {len(children.tasks)}")
         same_order = range(len(task_ids))
-        current = Fingerprint.of(gather.children)
         recorded = Fingerprint.parse(fingerprint) if fingerprint else None
-        if recorded == current:
+        if recorded is not None and children.have_order(recorded.ordered, recorded.ordered_calls):
             return same_order
-        is_reordered = recorded is not None and recorded.unordered == current.unordered
-        if recorded is not None and not is_reordered and gather.strict:
-            raise children_changed(gather.name)
         submitted = yield Call(gather.read_tasks, (task_ids,), blocks=True)
         if submitted is None:
-            if is_reordered:  # The old order cannot be found out.
+            # If they are the same children, their old order cannot be found out.
+            if recorded is not None and (gather.strict or children.are(recorded)):
                 raise children_changed(gather.name)
             return same_order  # Only their number was left to compare.
-        order = positions(gather.children, submitted, strict=gather.strict)
-        if order is None:
-            raise children_changed(gather.name)
+        order = children.positions(submitted, strict=gather.strict)
+        if isinstance(order, str):
+            raise children_changed(gather.name, order)
         return order
 
     def _outcomes(self, gather: Gather, task_ids: Sequence[str], admit: Admit, *, is_replay: bool) -> Work:
@@ -186,13 +186,18 @@ def _require_same_children(gather: Gather, task_ids: Mapping[int, str]) -> Work:
             STEP_CHANGED, f"the children of {gather.name!r} have been deleted: replay the task without its steps"
         )
     for position, task in zip(task_ids, submitted, strict=True):
-        if position >= len(gather.children) or content_of(gather.children[position]) != content_of(task):
-            raise children_changed(gather.name)
+        if position >= len(gather.children.tasks):
+            raise children_changed(gather.name, f"there are now only {len(gather.children.tasks)}")
+        if not gather.children.has_at(position, task):
+            raise children_changed(gather.name, difference(position, gather.children.tasks[position], task))
 
 
-def children_changed(name: str) -> Fail:
-    advice = "give a new or changed gather its own name=, and compute values that vary in a ctx.step"
-    return Fail(STEP_CHANGED, f"an earlier attempt submitted different children for {name!r}: {advice}")
+def children_changed(name: str, how: str = "their tasks, arguments or order differ") -> Fail:
+    advice = (
+        "Compute values that vary in a ctx.step. To keep the earlier children's results, ask for those children again "
+        "or pass strict=False, gather any new ones separately with a name=, and replay the task"
+    )
+    return Fail(STEP_CHANGED, f"an earlier attempt submitted different children for {name!r}: {how}. {advice}")
 
 
 class GatherNames:
@@ -214,7 +219,7 @@ class GatherNames:
         self._branch_calls: Counter[str | None] = Counter()  # by scope
         self._lock = threading.Lock()
 
-    def choose(self, given: str | None, children: Sequence[SubmitTask], scope: str | None, *, in_branch: bool) -> str:
+    def choose(self, given: str | None, children: Children, scope: str | None, *, in_branch: bool) -> str:
         with self._lock:
             # Release 1.0.0 numbered all of a task's gathers in one series, and recorded no fingerprints.
             name_outside_step = step_codec.gather_name(self._numbers[None] + 1)
@@ -225,10 +230,10 @@ class GatherNames:
             if given is not None:
                 name = given
             elif in_branch:
-                name = self._name_in_branch(Fingerprint.of(children), scope)
+                name = self._name_in_branch(children, scope)
             else:
                 name = self._numbered_name(children, scope)
-            if children:  # An empty gather is not recorded.
+            if children.tasks:  # An empty gather is not recorded.
                 self._taken.add(name)
             return name
 
@@ -237,19 +242,18 @@ class GatherNames:
             unreached = (name for name in self._recorded if name not in self._taken)
             return any(step_codec.is_default_gather_name(name, scope) for name in unreached)
 
-    def count_unreached_children(self) -> int:
+    def unreached(self) -> list[GatherRecord]:
         with self._lock:
-            unreached = [name for name in self._recorded if name not in self._taken]
-        return sum(len(GatherRecord.decode(self._done[name]).task_ids) for name in unreached)
+            return [GatherRecord.decode(self._done[name]) for name in self._recorded if name not in self._taken]
 
-    def _numbered_name(self, children: Sequence[SubmitTask], scope: str | None) -> str:
+    def _numbered_name(self, children: Children, scope: str | None) -> str:
         own_number = self._numbers[scope]
-        if not children:
+        if not children.tasks:
             return step_codec.gather_name(own_number, scope)
         begun = self._begun(scope, limit=1)
         # A named gather uses up a number too, so a deploy that adds or removes one shifts the later numbers. The
         # earliest unreached gather is therefore tried first, whatever its number.
-        if begun and self._has_children(begun[min(begun)], Fingerprint.of(children)):
+        if begun and self._has_children(begun[min(begun)], children):
             return begun[min(begun)]
         for number in (own_number, own_number + self._branch_calls[scope]):
             if number in begun:
@@ -257,15 +261,32 @@ class GatherNames:
         names = (step_codec.gather_name(number, scope) for number in count(own_number))
         return next(name for name in names if name not in self._taken)
 
-    def _name_in_branch(self, fingerprint: Fingerprint, scope: str | None) -> str:
+    def _name_in_branch(self, children: Children, scope: str | None) -> str:
         # Gathers with equal children are interchangeable, so it does not matter which branch gets which number.
-        names = (step_codec.branch_gather_name(number, fingerprint.unordered, scope) for number in count(1))
+        names = (step_codec.branch_gather_name(number, children.fingerprint.unordered, scope) for number in count(1))
         name = next(name for name in names if name not in self._taken)
         if name in self._done:
             return name
+        # After a deploy, the same children can have another fingerprint, and so another name.
+        for fingerprint in children.fingerprints():
+            for digest in (fingerprint.unordered, fingerprint.unordered_calls):
+                for earlier in self._in_branches.get((step_codec.scope_suffix(scope), digest), ()):
+                    if earlier not in self._taken:
+                        return earlier
         # Releases before 2.0.0 numbered the gathers of branches too.
-        numbered = (earlier for earlier in self._begun(scope).values() if self._has_children(earlier, fingerprint))
+        numbered = (earlier for earlier in self._begun(scope).values() if self._has_children(earlier, children))
         return next(numbered, name)
+
+    @cached_property
+    def _in_branches(self) -> dict[tuple[str, str], list[str]]:
+        """The names of the branches' recorded gathers, by their scope and by each digest of their children."""
+        names = defaultdict(list)
+        for name in self._recorded:
+            if (suffix := step_codec.scope_of_branch_gather(name)) is not None:
+                fingerprint = Fingerprint.parse(GatherRecord.decode(self._done[name]).fingerprint)
+                for digest in {fingerprint.unordered, fingerprint.unordered_calls}:
+                    names[suffix, digest].append(name)
+        return names
 
     def _begun(self, scope: str | None, limit: int | None = None) -> dict[int, str]:
         """Return the numbered gathers that have a record or a part but are still unreached, by number.
@@ -284,11 +305,11 @@ class GatherNames:
                 begun[number] = name
         return begun
 
-    def _has_children(self, name: str, fingerprint: Fingerprint) -> bool:
+    def _has_children(self, name: str, children: Children) -> bool:
         if name not in self._done:
-            return GatherParts(name, self._done).have_order(fingerprint.ordered)
+            return GatherParts(name, self._done).have_order(children)
         recorded = GatherRecord.decode(self._done[name]).fingerprint
-        return not recorded or Fingerprint.parse(recorded).unordered == fingerprint.unordered
+        return not recorded or children.are(Fingerprint.parse(recorded))
 
 
 class GatherParts:
@@ -314,9 +335,9 @@ class GatherParts:
     def has_part_of(self, parent_id: str) -> bool:
         return any(part.parent_id == parent_id for part in self._parts)
 
-    def have_order(self, order: str) -> bool:
+    def have_order(self, children: Children) -> bool:
         """Whether the recorded positions still refer to the same children."""
-        return all(part.order == order for part in self._parts if part.order)
+        return all(children.have_order(part.order) for part in self._parts if part.order)
 
     @property
     def unchecked(self) -> dict[int, str]:

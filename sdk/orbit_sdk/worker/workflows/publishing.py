@@ -1,13 +1,12 @@
 """Submits the child tasks of a running handler, and reads their outcomes, through Orbit's HTTP API.
 
-Each child has the same idempotency key in every attempt. Orbit answers with a conflict if its content has changed.
+Each child has the same idempotency key in every attempt. Orbit answers with a conflict if anything has changed.
 """
 
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, replace
+from datetime import datetime
 from functools import partial
 from typing import Any
 
@@ -18,7 +17,6 @@ from orbit_sdk.client.sensitive import task_with_payload
 from orbit_sdk.contract.limits import BATCH_ITEMS_MAX
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.names import reference_of
-from orbit_sdk.encoding.values import unmarked
 from orbit_sdk.errors import (
     ApiError,
     BatchItemError,
@@ -30,26 +28,14 @@ from orbit_sdk.errors import (
     PermissionDenied,
 )
 from orbit_sdk.models.batches import BatchItem, BatchItemResult
-from orbit_sdk.models.tasks import Accepted, RetryPolicy, SubmitTask, Task, TaskSummary
+from orbit_sdk.models.tasks import Accepted, Receipt, SubmitTask, Task, TaskSummary
 from orbit_sdk.states import Policy
 from orbit_sdk.worker.workflows import full_errors
+from orbit_sdk.worker.workflows.child_matching import Aliases, call_of
+from orbit_sdk.worker.workflows.step_codec import ChildOutcome as ChildOutcome
 lazy from orbit_sdk.client.blocking import OrbitClient
 
 RETRY_SECONDS = 30.0
-
-
-@dataclass(frozen=True)
-class ChildOutcome:
-    """How a child ended. `error` is `{"code", "message", …}` if it did not succeed."""
-
-    task_id: str
-    state: str
-    result: Any = None
-    error: Any = None
-
-    @property
-    def succeeded(self) -> bool:
-        return self.state == "SUCCEEDED"
 
 
 class BacklogFull(Exception):
@@ -66,8 +52,7 @@ class ChildPublisher:
         self._credentials = credentials
         self._client = client
         self._creates_queues = False
-        # The name and priority of each App task that became a child. Releases before 1.6.0 left that priority out.
-        self.declared_priorities: set[tuple[str, int | None]] = set()
+        self.aliases: Aliases = {}  # of the tasks that have become children
         self._lock = threading.Lock()
 
     @property
@@ -93,6 +78,11 @@ class ChildPublisher:
     def expect(self, task: Any) -> None:
         """Do nothing. A subclass that runs children itself overrides this to learn their functions."""
 
+    def note_aliases(self, name: str, aliases: Sequence[str] | None) -> None:
+        if aliases and self.aliases.get(name) != aliases:
+            with self._lock:
+                self.aliases = {**self.aliases, name: aliases}  # Other threads read it without the lock.
+
     def queue_id(self, queue: str) -> str:
         return _retry_until_known(partial(self._look_up_queue, queue))
 
@@ -106,25 +96,15 @@ class ChildPublisher:
             raise
 
     def publish(self, key: str, task: SubmitTask) -> Accepted:
-        try:
-            return self._publish(key, task)
-        except IdempotencyConflict:
-            if task.retry in (RetryPolicy.never(), RetryPolicy.on_request()):
-                # An earlier attempt may have run under 2.0.0, where `atomic` in DEFAULTS implied retries.
-                with suppress(IdempotencyConflict):
-                    return self._publish(key, replace(task, retry=RetryPolicy.safe()))
-            if (task.handler, task.priority) not in self.declared_priorities:
-                raise
-            # An earlier attempt may have run under a release before 1.6.0, which left out an App task's priority.
-            return self._publish(key, replace(task, priority=None))
-
-    def _publish(self, key: str, task: SubmitTask) -> Accepted:
+        """Submit a child. Raises IdempotencyConflict if the key has one with another task or other arguments."""
         try:
             return _retry_until_known(lambda: self.client.submit_task(key, task))
-        except IdempotencyConflict:
-            # An earlier attempt may have run under 1.0.0, which encoded Decimals as plain numbers.
-            plain = replace(task, payload=unmarked(task.payload))
-            return _retry_until_known(lambda: self.client.submit_task(key, plain))
+        except IdempotencyConflict as conflict:
+            task_id = conflict.detail("task_id")
+            earlier = None if task_id is None else self._find(task_id)
+            if earlier is None or call_of(earlier, self.aliases) != call_of(task, self.aliases):
+                raise
+            return repeated(conflict, earlier.queue_id, earlier.created_at)
 
     def publish_all(self, items: Sequence[BatchItem]) -> list[str]:
         """Submit the items, and return their task IDs in order. Raises BacklogFull."""
@@ -158,7 +138,7 @@ class ChildPublisher:
             results = self.client.submit_tasks(items).items
         except InvalidRequest:  # too large for one batch, or one of them is invalid
             return None
-        # Only `publish` tries the forms in which older releases submitted a child.
+        # Only `publish` recognizes a child whose options or name a deploy has changed.
         if any(result.error is not None and result.error.code == "IDEMPOTENCY_CONFLICT" for result in results):
             return None
         # An item with an unknown outcome may have been accepted, and the caller needs its id. Raising OutcomeUnknown
@@ -176,8 +156,11 @@ class ChildPublisher:
             return None
 
     def find(self, key: str) -> Task | None:
+        return self._find(reference_of(key))
+
+    def _find(self, task_id: str) -> Task | None:
         try:
-            return _retry_until_known(partial(task_with_payload, self.client, reference_of(key)))
+            return _retry_until_known(partial(task_with_payload, self.client, task_id))
         except NotFound, PermissionDenied:
             return None
 
@@ -219,6 +202,12 @@ class ChildPublisher:
 
     def close(self) -> None:
         self.use(self._credentials)
+
+
+def repeated(conflict: IdempotencyConflict, queue_id: str, created_at: datetime) -> Accepted:
+    """Return the receipt of the earlier child that a conflict names."""
+    receipt = Receipt(conflict.detail("task_id"), queue_id, "1", created_at, deduplicated=True)
+    return Accepted(receipt, task=None, request_id=conflict.request_id or "")
 
 
 @without_retries()  # This loop replaces the client's own retries.

@@ -5,7 +5,6 @@ step's name uses a digest of it, so that its length is fixed.
 """
 
 import re
-from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
@@ -14,12 +13,8 @@ from typing import Any, Final, Literal, Self, TypeGuard
 
 from orbit_sdk.contract.gathers import packed, unpacked
 from orbit_sdk.contract.limits import SIGNAL_PREFIX
-from orbit_sdk.encoding.jsoncodec import decode, encode_text
 from orbit_sdk.encoding.text_forms import format_instant, parse_instant
-from orbit_sdk.encoding.values import unmarked
-from orbit_sdk.models.tasks import SubmitTask, Task
 from orbit_sdk.worker.workflows.exception_records import ExceptionRecord
-from orbit_sdk.worker.workflows.publishing import ChildOutcome
 
 WaitKind = Literal["SLEEP", "SIGNAL"]  # what a recorded deadline belongs to; Orbit stores it beside the record
 
@@ -81,6 +76,20 @@ def encode_timeout(scope: str | None) -> dict[str, str] | None:
 
 def is_timeout_in_other_step(value: object, scope: str | None) -> bool:
     return _has_members(value, "timed_out_in") and value != encode_timeout(scope)
+
+
+@dataclass(frozen=True)
+class ChildOutcome:
+    """How a child ended. `error` is `{"code", "message", …}` if it did not succeed."""
+
+    task_id: str
+    state: str
+    result: Any = None
+    error: Any = None
+
+    @property
+    def succeeded(self) -> bool:
+        return self.state == "SUCCEEDED"
 
 
 def encode_outcome(outcome: ChildOutcome) -> dict[str, Any]:
@@ -157,6 +166,12 @@ def numbered_gathers(names: Iterable[str]) -> Iterator[tuple[int, str, str]]:
             yield int(match["number"]), match["scope"], name
 
 
+def scope_of_branch_gather(name: str) -> str | None:
+    """Return the `scope_suffix` in a name that `branch_gather_name` has made, and None for any other name."""
+    match = _GATHER_NAME.fullmatch(name)
+    return match["scope"] if match and match["children"] else None
+
+
 def is_default_gather_name(name: str, scope: str | None) -> bool:
     """Whether `name` comes from `gather_name` or `branch_gather_name` with this scope."""
     match = _GATHER_NAME.fullmatch(name)
@@ -203,63 +218,5 @@ def _has_members(value: object, *members: str) -> TypeGuard[dict[str, Any]]:
     return isinstance(value, dict) and value.keys() == set(members)
 
 
-@dataclass(frozen=True)
-class Fingerprint:
-    """Shows whether a resumed task asks for the children that an earlier attempt submitted."""
-
-    ordered: str  # a digest of the children in their order
-    unordered: str  # a digest that ignores their order
-
-    @classmethod
-    def of(cls, children: Sequence[SubmitTask]) -> Self:
-        contents = [content_of(child) for child in children]
-        return cls(digest(contents), digest(sorted(contents)))
-
-    @classmethod
-    def parse(cls, text: str) -> Self:
-        ordered, unordered, *_ = text.split()
-        return cls(ordered, unordered)
-
-    def __str__(self) -> str:
-        return f"{self.ordered} {self.unordered} 0 0"  # The stored form has four words, of which two are unused.
-
-
-def positions(children: Sequence[SubmitTask], submitted: Sequence[Task], *, strict: bool) -> list[int] | None:
-    """Return for each child the position of an equal submitted task, or None if one has no match.
-
-    Without `strict`, the children without an equal task get the remaining ones in order, if the handlers agree.
-    """
-    unassigned: dict[str, deque[int]] = defaultdict(deque)
-    for position, task in enumerate(submitted):
-        unassigned[content_of(task)].append(position)
-    assigned: dict[int, int] = {}
-    for index, child in enumerate(children):
-        if equal := unassigned[content_of(child)]:
-            assigned[index] = equal.popleft()
-
-    other_children = [index for index in range(len(children)) if index not in assigned]
-    other_tasks = sorted(position for left in unassigned.values() for position in left)
-    for index, position in zip(other_children, other_tasks, strict=True):
-        if strict or children[index].handler != submitted[position].handler:
-            return None
-        assigned[index] = position
-    return [assigned[index] for index in range(len(children))]
-
-
 def digest(texts: Iterable[str]) -> str:
     return blake2b("\n".join(texts).encode(errors="backslashreplace"), digest_size=8).hexdigest()
-
-
-def content_of(task: SubmitTask | Task) -> str:
-    """Return a text that is the same for equal children."""
-    # The round trip through JSON gives a new payload the form of a stored one.
-    payload = _with_sorted_keys(decode(encode_text(unmarked(task.payload))))
-    return f"{task.handler} {task.handler_version} {task.payload_version} {encode_text(payload)}"
-
-
-def _with_sorted_keys(value: Any) -> Any:
-    if isinstance(value, dict):
-        return {key: _with_sorted_keys(value[key]) for key in sorted(value)}
-    if isinstance(value, list):
-        return [_with_sorted_keys(item) for item in value]
-    return value

@@ -24,12 +24,11 @@ from datetime import datetime
 from functools import partial
 from typing import Any, NamedTuple
 
-from orbit_sdk.contract.limits import CALLS_PREFIX, SIGNAL_PREFIX
+from orbit_sdk.contract.limits import CALLS_PREFIX, NAME_LENGTH_MAX, SIGNAL_PREFIX
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models import attempt_scope, workflow_calls
-from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.worker.databases.django_connections import has_own_transaction
 from orbit_sdk.worker.outcomes import (
     STEP_CHANGED,
@@ -49,8 +48,10 @@ from orbit_sdk.worker.workflows.call_records import CallRecords
 from orbit_sdk.worker.workflows.caller import OfferedTask
 from orbit_sdk.worker.workflows.cancellation import NO_CANCEL, CancelCheck
 from orbit_sdk.worker.workflows.caught_exceptions import CaughtExceptions, ids_behind
+from orbit_sdk.worker.workflows.child_matching import Children
 from orbit_sdk.worker.workflows.gathering import Gather, GatherNames, Gathers, children_changed
 from orbit_sdk.worker.workflows.journal import Journal, ReportStep
+from orbit_sdk.worker.workflows.patches import PATCH_PREFIX, Patches
 from orbit_sdk.worker.workflows.records import Record
 from orbit_sdk.worker.workflows.step_retries import StepRetry, Tries
 from orbit_sdk.worker.workflows.step_values import invalid_result
@@ -95,6 +96,8 @@ class Steps:
         self._gather_names = GatherNames(self._journal.done)
         self.branch_children = BranchChildren(self._journal)
         self.calls = CallRecords(self._journal)
+        self._patches = Patches(task, self._journal, self.calls)
+        self._reached: set[str] = set()  # the names of the records whose operations have begun
         self._signals = SignalWaits(self._journal, self._waits, now)
         self.tries = Tries(self._journal, now)
         self.done = self._journal.done
@@ -118,7 +121,7 @@ class Steps:
         self._has_own_wait = False  # A wait has raised its exception in the handler itself, and not in a branch.
         # The steps in which a thread has begun to wait. None stands for the handler.
         self._waiting_in_threads: set[str | None] = set()
-        self._handler_task: asyncio.Task[object] | None = None
+        self.handler_task: asyncio.Task[object] | None = None
         self._handler_thread: int | None = None
         self._running: dict[str, str | None] = {}  # for each running step, the step that called it
         self._lock = threading.Lock()
@@ -129,14 +132,14 @@ class Steps:
 
     async def await_handler[T](self, handler: Awaitable[T]) -> T:
         """Await a coroutine handler. If a branch cancels it to hand the task back, raise the hand-back instead."""
-        self._handler_task = current_task()
+        self.handler_task = current_task()
         try:
             return await handler
         except asyncio.CancelledError, BaseExceptionGroup:
             self.raise_if_ending()
             raise
         finally:
-            self._handler_task = None
+            self.handler_task = None
 
     def _pause(self, seconds: float) -> Any:
         return asyncio.sleep(seconds) if self.in_coroutine else time.sleep(seconds)
@@ -170,6 +173,7 @@ class Steps:
         if name in self._used_names:
             raise DuplicateStep(name)
         self._used_names.add(name)
+        self._reached.add(name)
         attempt_scope.update(follows=name)
 
     def admit(self, check: CancelCheck) -> None:
@@ -252,9 +256,17 @@ class Steps:
     def wait_of_branch(self) -> Suspended | None:
         return self._waits.suspended() if self.wait and not self._has_own_wait and self._hand_back is None else None
 
-    def skipped_children(self) -> int:
-        """Return the number of children that earlier attempts gathered inside the steps that this one has skipped."""
-        return self._gather_names.count_unreached_children()
+    def skipped_gathers(self) -> list[step_codec.GatherRecord]:
+        """Return the gathers of earlier attempts inside the steps that this one has skipped."""
+        return self._gather_names.unreached()
+
+    def patched(self, name: str) -> bool:
+        checked_name(name, "a patch's name", length_max=NAME_LENGTH_MAX - len(PATCH_PREFIX))
+        if self.is_in_branch():
+            raise ConfigError(f"patched({name!r}) cannot be used in a thread or an asyncio task: call it before those")
+        self.raise_if_ending()
+        self.raise_if_suspended(sys.exception(), NO_CANCEL)
+        return self._patches.answer(name, self._reached)
 
     def fail(self, error: BaseException) -> Work:
         """Release the exceptions that led to `error`, which ends the attempt. Return the exception to report."""
@@ -413,10 +425,10 @@ class Steps:
         with self._lock:
             if self._hand_back is None and self._should_hand_back() and self._can_hand_back():
                 self._hand_back = self._restart()
-                if self._handler_task is not None and self.is_in_branch():
+                if self.handler_task is not None and self.is_in_branch():
                     # With `asyncio.gather(…, return_exceptions=True)`, the handler would go on if only this branch
                     # raised.
-                    self._handler_task.cancel()
+                    self.handler_task.cancel()
             self.raise_if_ending()
             self._running[name] = self.current
         try:
@@ -445,7 +457,7 @@ class Steps:
 
     def is_in_branch(self) -> bool:
         if self.in_coroutine:
-            return current_task() is not self._handler_task
+            return current_task() is not self.handler_task
         return threading.get_ident() != self._handler_thread
 
     def raise_if_ending(self) -> None:
@@ -553,13 +565,12 @@ class Steps:
         name = self._signals.next_name(signals, scope)
         self._use_outside_once_step(name)
         self.use(step_codec.timeout_name(name))  # This reserves the name of the wait's second record.
+        self._reached.update(map(step_codec.signal_name, signals))
         self._refuse_in_transaction(name, *map(step_codec.signal_name, signals))
         yield from self.move_on(check)
         return (yield from self._signals.wait(name, signals, scope, seconds, partial(self.admit, check)))
 
-    def name_gather(
-        self, given: str | None, children: Sequence[SubmitTask], check: CancelCheck, *, strict: bool
-    ) -> Work:
+    def name_gather(self, given: str | None, children: Children, check: CancelCheck, *, strict: bool) -> Work:
         """Choose the name of a `ctx.gather`, and return work that checks the name and results in it.
 
         The name is chosen before the work runs, so that gathers are numbered in the order of their calls. With
@@ -573,7 +584,7 @@ class Steps:
         name = self._gather_names.choose(given, children, scope, in_branch=in_branch)
 
         def confirm() -> Work:
-            if not children:
+            if not children.tasks:
                 if strict and step_codec.is_gather(self.done.get(name)):
                     raise children_changed(name)
             elif is_named_after_children and name not in self.done:

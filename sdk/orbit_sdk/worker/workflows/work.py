@@ -66,6 +66,10 @@ class CoroutineSteps:
         self._created: list[Coroutine[Any, Any, Any]] = []
         self._running: set[asyncio.Future[None]] = set()
 
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._running)
+
     def track(self, work: Work) -> Coroutine[Any, Any, Any]:
         coroutine = self._run_tracked(work)
         self._created.append(coroutine)

@@ -26,7 +26,7 @@ from orbit_sdk.worker.running.event_loops import is_in_event_loop
 lazy from orbit_sdk.contrib.celery import tenants
 lazy from orbit_sdk.contrib.celery.options import submission_options
 lazy from orbit_sdk.contrib.celery.outgoing.secrecy import body_of
-lazy from orbit_sdk.contrib.django.outbox.controls import is_call_canceled
+lazy from orbit_sdk.contrib.django.outbox.controls import sent_call
 lazy from orbit_sdk.tasks.options import TaskOptions
 lazy from orbit_sdk.worker.workflows.call_records import comparable
 
@@ -66,7 +66,7 @@ def key_of(message: Message) -> str | None:
     if call is None:
         args, kwargs, *_ = [*body_of(message), (), {}]
         call = _call(celery_app(), message.task_name, args, kwargs, (message.id, message.body), shows_arguments=False)
-    return workflow.key_for(call._replace(is_canceled=_is_canceled))
+    return workflow.key_for(call._replace(find=_find))
 
 
 def _call(
@@ -95,8 +95,8 @@ def _part_of_canvas(name: str) -> workflow_calls.Call | None:
     return workflow_calls.Call(name, [canvas.arguments], {}, canvas.key_content, scope, is_sensitive=True)
 
 
-def _is_canceled(key: str) -> bool:
-    return call_anywhere(lambda: is_call_canceled(orbit_backend().reader, key))
+def _find(key: str) -> workflow_calls.SentCall | None:
+    return call_anywhere(lambda: sent_call(orbit_backend().reader, key))
 
 
 def _with_repeatable_id(send_task: Callable[..., Any]) -> Callable[..., Any]:
@@ -111,7 +111,7 @@ def _with_repeatable_id(send_task: Callable[..., Any]) -> Callable[..., Any]:
             call = _part_of_canvas(name) or _call(
                 app, name, args, kwargs, (args, kwargs), shows_arguments=not has_own_reprs
             )
-            key = workflow.key_for(call._replace(is_canceled=lambda key: _is_canceled(_labeled(key))))
+            key = workflow.key_for(call._replace(find=lambda key: _find(_labeled(key))))
         if key is None:
             return send_task(app, name, args, kwargs, *more, **options)
         task_id = _id_of(key)

@@ -25,7 +25,7 @@ from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.tasks.submission_rules import check_submission
 from orbit_sdk.worker.reporting.masking.scopes import masking, masking_errors
 lazy from orbit_sdk.contrib.django.outbox.batches import Written, write_call, write_calls
-lazy from orbit_sdk.contrib.django.outbox.controls import is_call_canceled
+lazy from orbit_sdk.contrib.django.outbox.controls import sent_call
 lazy from orbit_sdk.contrib.django.outbox.indexes import tags_in
 
 
@@ -87,9 +87,7 @@ class _Calls:
         template = self._builder.template(args, kwargs)
         if self._uses_outbox and not self._outgoing:  # Later calls differ only in keys, which are checked already.
             check_submission(template)
-        key, is_new = self._builder.key(
-            template, args, kwargs, content, for_outbox=self._uses_outbox, is_canceled=self._is_canceled
-        )
+        key, is_new = self._builder.key(template, args, kwargs, content, for_outbox=self._uses_outbox, find=self._find)
         reference = reference_of(key) if self._uses_outbox else None
         call = Call(args, kwargs, task.priority, reference)
         # `typed` lists the arguments that are not plain JSON. Only a call that has some must be encoded again.
@@ -99,9 +97,9 @@ class _Calls:
         self._outgoing.append(Outgoing(key, is_new, template, payload))
         self.results.append(result)
 
-    def _is_canceled(self, key: str) -> bool:
+    def _find(self, key: str) -> workflow_calls.SentCall | None:
         reader = self._backend.reader
-        return is_call_canceled(reader, key) if self._uses_outbox else reader.is_canceled(reference_of(key))
+        return sent_call(reader, key) if self._uses_outbox else reader.sent_call(reference_of(key))
 
     def send_one(self) -> None:
         backend, (call,) = self._backend, self._outgoing

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from asgiref.sync import iscoroutinefunction, sync_to_async
+from asgiref.sync import SyncToAsync, iscoroutinefunction, sync_to_async
 
 from orbit_sdk.contrib.django.compat import TaskContext
 from orbit_sdk.contrib.django.defining.tenants import tenant_in
@@ -45,15 +45,22 @@ class OrbitTaskContext(TaskContext):  # type: ignore[misc]  # The stubs omit tha
 
     def _run_step(self, step: Callable[..., Any], name: str, /, *args: Any, **kwargs: Any) -> Any:
         if AttemptState(self._context).steps.in_coroutine:
-            AttemptState(self._context).adapt_steps(_outside_event_loop)
+            AttemptState(self._context).adapt_steps(partial(_outside_event_loop, AttemptState(self._context)))
         return step(name, *args, **kwargs)
 
 
-def _outside_event_loop(function: Callable[..., object]) -> Callable[..., object]:
-    return function if iscoroutinefunction(function) else partial(_call_in_thread, function)
+def _outside_event_loop(state: AttemptState, function: Callable[..., object]) -> Callable[..., object]:
+    if isinstance(function, SyncToAsync):
+        return partial(_uninterrupted, state, function)
+    return function if iscoroutinefunction(function) else partial(_call_in_thread, state, function)
 
 
-async def _call_in_thread(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+async def _uninterrupted(state: AttemptState, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    with state.uninterrupted():  # The thread would go on, and the step's result would be lost.
+        return await function(*args, **kwargs)
+
+
+async def _call_in_thread(state: AttemptState, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     # `function` may be an object with an async `__call__`, which `sync_to_async` refuses unless the lambda hides it.
-    result = await sync_to_async(lambda: function(*args, **kwargs))()
+    result = await _uninterrupted(state, sync_to_async(lambda: function(*args, **kwargs)))
     return await result if inspect.isawaitable(result) else result

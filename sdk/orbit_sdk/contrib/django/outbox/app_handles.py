@@ -18,10 +18,11 @@ from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import batches
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.batches import write_call, write_calls
-from orbit_sdk.contrib.django.outbox.controls import OutboxControl, is_call_canceled
+from orbit_sdk.contrib.django.outbox.controls import OutboxControl, sent_call
 from orbit_sdk.contrib.django.sharing.destinations import destination_of, main_backend
 from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.errors import ApiError, NotFound, OrbitError
+from orbit_sdk.models.workflow_calls import SentCall
 from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.calls import Definition, Outgoing
 from orbit_sdk.tasks.controls import Control
@@ -71,8 +72,8 @@ class OutboxHandle(TaskHandle[Any]):
         return Found(handle, task.handler, task.handler_version, task.tags)
 
     @classmethod
-    def is_call_canceled(cls, app: AppClient, key: str) -> bool:
-        return is_call_canceled(cls(app, reference_of(key))._reader(), key)
+    def sent_call(cls, app: AppClient, key: str) -> SentCall | None:
+        return sent_call(cls(app, reference_of(key))._reader(), key)
 
     @staticmethod
     def project_client() -> OrbitClient | None:

@@ -18,11 +18,13 @@ from orbit_sdk.contract.outbox.rows import CANCEL_REFUSED, Answer
 from orbit_sdk.contract.outbox.statements import COMMAND_TABLE, ENTRY_TABLE, by_index, id_list
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import clock, entries
+from orbit_sdk.contrib.django.outbox.indexes import tags_in
 from orbit_sdk.contrib.django.outbox.wakeups import due_time_of_command, wake_relay_on_commit
 from orbit_sdk.contrib.django.sharing.destinations import MAIN
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode_text
-from orbit_sdk.errors import FailedPrecondition, NotFound, OrbitError, PermissionDenied
+from orbit_sdk.errors import FailedPrecondition, OrbitError, PermissionDenied
 from orbit_sdk.models.tasks import Task
+from orbit_sdk.models.workflow_calls import SentCall
 from orbit_sdk.tasks.controls import DirectControl, Refusal, already_signaled
 lazy from orbit_sdk.client.blocking import OrbitClient
 lazy from orbit_sdk.tasks.reading import TaskReader
@@ -193,24 +195,16 @@ class OutboxControl:
         return self._commands.filter(state=OutboxState.PENDING, id__lt=command.pk).exists()
 
 
-def is_call_canceled(reader: TaskReader, key: str) -> bool:
-    """Whether the call with this idempotency key was canceled, even if a relay has yet to deliver the cancel."""
+def sent_call(reader: TaskReader, key: str) -> SentCall | None:
+    """Describe the call with this idempotency key. It counts as canceled before a relay has delivered the cancel."""
     reference = entries.reference_of(key)
     entry = entries.find(reference)
     if entry is not None and _is_unsent(entry):
-        return entry.canceled_at is not None
-    # A cancel by tag names the task by its ID. The commands are read first, because a delivered one is deleted.
-    task_id = entry.task_id if entry is not None else _task_id_of(reader, reference)
-    cancels = OutboxCommand.objects.using(entries.database()).filter(action=OutboxCommand.Action.CANCEL)
-    has_unsent_cancel = cancels.filter(reference__in=[reference, task_id], state=OutboxState.PENDING).exists()
-    return task_id is not None and reader.is_canceled(task_id, has_unsent_cancel=has_unsent_cancel)
-
-
-def _task_id_of(reader: TaskReader, reference: str) -> str | None:
-    try:
-        return reader.task(reference).task_id
-    except NotFound:
-        return None
+        return SentCall(tags_in(entry.request), entry.canceled_at is not None)
+    commands = OutboxCommand.objects.using(entries.database())
+    cancels = commands.filter(action=OutboxCommand.Action.CANCEL, state=OutboxState.PENDING)
+    # A cancel by tag names the task by its ID.
+    return reader.sent_call(reference, lambda task_id: cancels.filter(reference__in=[reference, task_id]).exists())
 
 
 def _is_unsent(entry: OutboxEntry | EntryState | None) -> bool:

@@ -286,7 +286,7 @@ def _call_async(function: Callable[[], Awaitable[object]], ctx: Context) -> obje
 
 
 async def _until_timeout(call: Awaitable[Any], ctx: Context) -> Any:
-    """Await an async task, and cancel it if its attempt times out. No other request to stop interrupts it."""
+    """Await an async task, and cancel it if its attempt times out."""
     follow_coroutine(ctx)  # If the task hangs, the log shows this coroutine's stack instead of the thread's.
     scope = asyncio.timeout(None)
 
@@ -392,6 +392,7 @@ def _child_submission(
     call = Call(converted.args, converted.kwargs, task.priority)
     submission = submissions.submission_of(task, call, publisher.policy)
     publisher.create_missing_queues()
+    publisher.note_aliases(submission.handler, options_of(task).aliases)
     return submission if task.priority else replace(submission, priority=None)
 
 

@@ -2,126 +2,21 @@
 
 import asyncio
 import concurrent.futures
-import inspect
 import secrets
 import sys
 from contextlib import suppress
-from contextvars import ContextVar
-from datetime import timedelta
 
 import pydantic
 import pytest
-from django.utils import timezone
 
-from orbit_sdk import App, Cancelled, Config, Debounce, Unknown
+from orbit_sdk import App, Cancelled, Debounce, Unknown
 from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.backend import OrbitBackend
-from orbit_sdk.testing import orbit_in_memory
-from orbit_sdk.worker.workflows import branches
-from tests.support.sdk.backend import settings_of
+from orbit_sdk.worker.workflows.enqueues import Keys
+from tests.support.sdk.workflow_project import defined, failing_once, receipt, renamed_receipt, sent, tenant, workflow
+from tests.support.sdk.workflow_project import project as project
 
 pytestmark = pytest.mark.django_db
-sent = []
-defined = {}
-tenant = ContextVar("tenant", default=None)
-
-
-def current_tenant():
-    return tenant.get()
-
-
-def receipt(value):
-    sent.append(value)
-
-
-def renamed_receipt(value):
-    sent.append(value)
-
-
-def workflow(context):
-    return defined["body"](context)
-
-
-async def async_workflow(context):
-    return await defined["body"](context)
-
-
-class Sender:
-    """A Django task or an App task, with one interface."""
-
-    def __init__(self, kind, declared):
-        self.task, self._is_django = declared, kind == "Django"
-
-    def __call__(self, value):
-        return self.task.enqueue(value) if self._is_django else self.task.delay(value)
-
-    def later(self, value):
-        return self.task.aenqueue(value) if self._is_django else self.task.adelay(value)
-
-    def tomorrow(self, value, **options):
-        if self._is_django:
-            return self.task.using(run_after=timezone.now() + timedelta(days=1), **options).enqueue(value)
-        return self.task.apply_async([value], delay=timedelta(days=1), **options)
-
-
-class Project:
-    def __init__(self, orbit, kind, outbox):
-        self.orbit, self.kind = orbit, kind
-        self.app = App(Config(outbox=outbox))
-
-    def sender(self, function=receipt, **options):
-        declare = task if self.kind == "Django" else self.app.task
-        return Sender(self.kind, declare(**options)(function))
-
-    def start(self, body, **options):
-        defined["body"] = body
-        function = async_workflow if inspect.iscoroutinefunction(body) else workflow
-        declared = self.sender(function, takes_context=True, steps=True, **options).task
-        self.result = declared.enqueue() if self.kind == "Django" else declared.delay()
-        self.run(rounds=1)
-
-    def run(self, rounds=6, seconds=100):
-        for _ in range(rounds):
-            self.orbit.advance(seconds)
-            self.run_pending()
-
-    def run_pending(self):
-        self.orbit.advance(0)
-        while self.orbit.run_pending(*([] if self.kind == "Django" else [self.app])):
-            self.orbit.advance(0)
-
-    @property
-    def task(self):
-        return next(row for row in self.orbit.list_tasks() if row.handler.endswith("workflow"))
-
-    @property
-    def outcome(self):
-        return self.task.error.code if self.task.state == "FAILED" else self.task.state
-
-    def cancel(self):
-        self.orbit.cancel_task(self.task.task_id, self.task.revision, children=True)
-
-
-@pytest.fixture(params=["Django-outbox", "Django-direct", "App-outbox", "App-direct"])
-def project(request, settings, monkeypatch):
-    kind, way = request.param.split("-")
-    monkeypatch.setattr(OrbitBackend, "known_tasks", {})
-    monkeypatch.setattr(branches, "CATCH_UP_SECONDS", 0.2)
-    direct = {"SUBMIT_SECONDS": 1} if way == "direct" else {}
-    settings.TASKS = settings_of(CURRENT_TENANT=f"{__name__}.current_tenant", **direct)
-    sent.clear()
-    with orbit_in_memory() as orbit:
-        yield Project(orbit, kind, outbox=way == "outbox")
-
-
-def failing_once(message="down"):
-    errors = [ValueError(message)]
-
-    def function():
-        if errors:
-            raise errors.pop()
-
-    return function
 
 
 def cancel_tag(tag):
@@ -370,7 +265,7 @@ def test_branches_that_take_turns_make_each_call_once(project):
 
 def test_the_order_of_a_dictionary_and_a_renamed_task_are_no_change(project, monkeypatch):
     defined["send"] = project.sender()
-    former_name = f"{__name__}.receipt"
+    former_name = f"{receipt.__module__}.receipt"
 
     def body(context):
         defined["send"](dict.fromkeys("ab" if context.attempt == 1 else "ba"))
@@ -616,6 +511,23 @@ def test_a_step_that_runs_again_skips_no_tenant(project):
     assert sent == ["bill", "bill"]
 
 
+def test_a_step_repeats_no_call_whose_key_lacks_its_tenant(project, monkeypatch):
+    """Release 2.0.0 has stored such keys."""
+    send, failure = project.sender(), failing_once()
+
+    def bill():
+        for name in ("north", "south"):
+            with tenant.set(name):
+                send("bill")
+        failure()
+
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(Keys, "other_tenant", lambda self, call: None)
+        project.start(lambda context: context.step("bill", bill))
+    project.run()
+    assert (sent, project.outcome) == (["bill", "bill"], "SUCCEEDED")
+
+
 def test_a_step_that_the_workflow_tries_again_repeats_no_call(project):
     send, failure = project.sender(), failing_once()
 
@@ -657,6 +569,41 @@ def test_the_children_of_a_skipped_step_count_as_gathered(project):
     project.start(body)
     project.run()
     assert (sent, project.outcome) == (["child"], "SUCCEEDED")
+
+
+def test_a_skipped_step_with_other_children_does_not_hide_a_forgotten_one(project):
+    send = project.sender()
+
+    def body(context):
+        context.child(send.task, ["forgotten"])
+        context.step("children", lambda: context.gather([context.child(send.task, ["child"])]))
+        context.sleep("pause", 60)
+
+    project.start(body)
+    project.run()
+    assert (sent, project.outcome) == (["child"], "NOT_AWAITED")
+
+
+def test_a_step_that_forgets_its_child_fails_its_task(project):
+    send = project.sender()
+    project.start(lambda context: context.step("children", lambda: context.child(send.task, ["child"]).handler))
+    assert project.outcome == "NOT_AWAITED"
+
+
+def test_the_child_of_a_handler_does_not_take_the_place_of_another(project):
+    send, failure = project.sender(), failing_once()
+
+    def body(context):
+        try:
+            context.step("charge", failure)
+            context.publish(send.task, ["receipt"])
+        except ValueError:
+            context.publish(send.task, ["alert"])
+            raise
+
+    project.start(body)
+    project.run()
+    assert (sent, project.outcome) == (["alert", "receipt"], "SUCCEEDED")
 
 
 def test_a_canceled_parent_need_not_gather_its_children(project):

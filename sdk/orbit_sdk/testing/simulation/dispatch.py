@@ -46,7 +46,7 @@ def waiting_reason(store: Store, task: TaskRow) -> dict[str, Any] | None:
         detail = {"sequence_key": task.sequence_key, "head_task_id": head.task_id, "head_state": head.state.value}
         return {"reason": "SEQUENCE", "detail": {**detail, "halted": halts(head)}}
     if task.state is TaskState.SCHEDULED and task.wait is not None and not is_retrying(task):
-        awaited = {name: task.wait[name] for name in ("until", "signals") if name in task.wait}
+        awaited: dict[str, Any] = {name: task.wait[name] for name in ("until", "signals") if name in task.wait}
         if "children" in task.wait:
             awaited["children_left"] = sum(child.state not in ENDS for child in store.children(task))
         return {"reason": "WAITS", "detail": awaited}

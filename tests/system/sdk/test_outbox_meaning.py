@@ -5,14 +5,15 @@ import threading
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import replace
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
+import time_machine
 from django.db import transaction
 from django.db.models import F
 
-from orbit_sdk import Debounce, IdempotencyConflict, InvalidRequest, OrbitClient, SubmitTask, Worker
+from orbit_sdk import App, Config, Debounce, IdempotencyConflict, InvalidRequest, OrbitClient, SubmitTask, Worker
 from orbit_sdk.contract.idempotency_keys import new_outbox_key
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.models import OutboxEntry
@@ -210,3 +211,31 @@ def test_simulated_time_passes_for_a_call_that_waits_for_room() -> None:
     send(orbit)
 
     assert [task.state for task in orbit.list_tasks()] == ["EXPIRED", "EXPIRED"]
+
+
+@pytest.fixture(params=["Django", "App"])
+def call_with(request: pytest.FixtureRequest, add: Any, queue: str) -> Callable[..., Callable[..., Any]]:
+    """Returns the function that writes a call with these options to the outbox."""
+    if request.param == "Django":
+        return lambda **options: add.using(unique=False, **options).enqueue
+    config = Config(default_queue=queue, outbox=True)
+    return lambda **options: App(config).task(name="add", **options)(lambda number: number).delay
+
+
+@pytest.mark.server_only("SQLite has the clock of its only machine")
+@pytest.mark.parametrize("minutes", [-10, 10])
+def test_a_wrong_clock_neither_delays_nor_expires_a_call(orbit: OrbitClient, call_with: Any, minutes: int) -> None:
+    with time_machine.travel(datetime.now(UTC) + timedelta(minutes=minutes)):
+        result = call_with(expires_in=300)(1)
+
+    send(orbit)
+
+    assert orbit.get_task(result.id).state == "READY"
+
+
+def test_a_batch_takes_the_later_calls_of_its_debounce_keys_along(orbit: OrbitClient, call_with: Any) -> None:
+    first, _, last = (call_with(debounce=Debounce(key, 3600))(1) for key in ("a", "b", "a"))
+
+    Relay(orbit, batch=2).run_once()
+
+    assert orbit.get_task(first.id).superseded_by == orbit.get_task(last.id).task_id

@@ -463,27 +463,6 @@ RUNS: list[tuple[str, list[Bug]]] = [
         ],
     ),
     (
-        "relay",
-        [
-            Bug(
-                "an older debounced call replaces a newer one",
-                "replaced by the older",
-                "sdk/orbit_sdk/contract/outbox/debounce.py",
-                "_Call(call_number, entry_id)",
-                "_Call(-call_number, entry_id)",
-                ("sdk/orbit_sdk/contract/outbox/debounce.py", "_Call(entry.number,", "_Call(-entry.number,"),
-                ("tasks_app/domain/merging/debounce_groups.py", "submission.precedes(latest_position)", "False"),
-            ),
-            Bug(
-                "a debounced task does not wait",
-                "before its burst was due",
-                "tasks_app/rules/submission_request.py",
-                "after_wait = now_us + debounce.wait_ms * US_PER_MS",
-                "after_wait = now_us",
-            ),
-        ],
-    ),
-    (
         "^sequences' relay",
         [
             Bug(

@@ -361,12 +361,16 @@ class Context:
 
     async def _await_handler[T](self, handler: Awaitable[T]) -> T:
         """Await an async handler and its outstanding steps. Return its result, or raise what ends the attempt."""
+        # A branch that outlives the handler must still count as one.
+        with self._child_keys.in_handler(), self._cancellation.in_event_loop():
+            return await self._await_with_steps(handler)
+
+    async def _await_with_steps[T](self, handler: Awaitable[T]) -> T:
         self._is_async = True
         if self.task.repeatable:
             handler = self._interruption.watch(handler)
         try:
-            with self._child_keys.in_handler(), self._cancellation.in_event_loop():
-                result = await (handler if self._steps is None else self._steps.await_handler(handler))
+            result = await (handler if self._steps is None else self._steps.await_handler(handler))
         except BaseException as error:
             if isinstance(error, Suspended):
                 await asyncio.sleep(0)  # The branches that were gathered with one that already waits have yet to begin.
@@ -407,24 +411,22 @@ class Context:
             self._steps.require_no_wait()
             self._cancellation.raise_if_ignored()
             self._enqueues.require_unchanged()
-        if self._cancel_reason is None:
-            self._require_gathered()
+        if (child := self._forgotten_child(step=None)) is not None:
+            raise not_gathered("the task", child)
 
-    def _require_gathered(self) -> None:
-        children = self._ungathered.described_in(None)
+    def _forgotten_child(self, step: str | None) -> SubmitTask | None:
+        children = self._ungathered.described_in(step) if self._cancel_reason is None else []
         skipped = self._steps.skipped_gathers() if children and self._steps is not None else []
         if skipped:  # They may have been gathered inside a step.
             publisher = self._require_publisher()
             submitted = publisher.tasks([task_id for gather in skipped for task_id in gather.task_ids])
             children = [] if submitted is None else without(children, submitted, publisher.aliases)
-        if children:
-            raise not_gathered("the task", children[0])
+        return children[0] if children else None
 
     def _require_gathered_in(self, step: str, store: Callable[[object], object], value: object) -> object:
         """Convert a step's result, unless it has left a child. Later attempts would skip the step, and not notice."""
-        children = self._ungathered.described_in(step)
-        if children and self._cancel_reason is None:
-            raise self._require_steps().stop(not_gathered(f"step {step!r}", children[0]))
+        if (child := self._forgotten_child(step)) is not None:
+            raise self._require_steps().stop(not_gathered(f"step {step!r}", child))
         return store(value)
 
     def patched(self, name: str) -> bool:

@@ -457,7 +457,7 @@ class Steps:
 
     def is_in_branch(self) -> bool:
         if self.in_coroutine:
-            return current_task() is not self.handler_task
+            return self.handler_task is None or current_task() is not self.handler_task
         return threading.get_ident() != self._handler_thread
 
     def raise_if_ending(self) -> None:

@@ -590,6 +590,34 @@ def test_a_step_that_forgets_its_child_fails_its_task(project):
     assert project.outcome == "NOT_AWAITED"
 
 
+def test_a_step_that_runs_again_has_gathered_the_children_of_its_skipped_step(project):
+    send, failure = project.sender(), failing_once()
+
+    def outer(context):
+        context.step("inner", context.gather, [context.child(send.task, ["child"])])
+        failure()
+
+    project.start(lambda context: context.step("outer", outer, context))
+    project.run()
+    assert (sent, project.outcome) == (["child"], "SUCCEEDED")
+
+
+def test_a_branch_that_outlives_a_failure_publishes_its_child_once(project):
+    send, failure = project.sender(), failing_once()
+
+    async def body(context):
+        async def late():
+            await context.step("slow", asyncio.sleep, 0.05)
+            await context.apublish(send.task, ["child"])
+
+        await asyncio.gather(late(), context.step("flaky", failure))
+        await context.apublish(send.task, ["last"])
+
+    project.start(body)
+    project.run()
+    assert (sent, project.outcome) == (["child", "last"], "SUCCEEDED")
+
+
 def test_the_child_of_a_handler_does_not_take_the_place_of_another(project):
     send, failure = project.sender(), failing_once()
 

@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 # Options of the TASKS backend that a release documents, and that change how tasks are enqueued.
 BACKEND_OPTIONS = {"ec88f9b": {"SUBMIT_SECONDS": 30}}
 TASKS_WORKER = ("-m", "django", "orbit_tasks_worker", "--concurrency", "2")
-PRINT_VERSION = "from tasks_app.shared.version import VERSION; print(VERSION)"
+PRINT_VERSION = "from tasks_app.{package}.version import VERSION; print(VERSION)"
 ORBIT = ("-m", "django", "orbit", "--concurrency", "2")
 
 
@@ -123,7 +123,8 @@ def test_a_project_that_runs_its_own_server_finishes_its_work_after_an_upgrade(
 ) -> None:
     programs = project_with_server("bank", checkout_of(release), project_database, tmp_path)
     programs.run("-m", "django", "migrate", "--run-syncdb")
-    assert version_of(release) in programs.run("-m", "django", "orbit_server", "shell", "--command", PRINT_VERSION)
+    print_version = PRINT_VERSION.format(package="contract" if release in releases_since("2.0.0") else "shared")
+    assert version_of(release) in programs.run("-m", "django", "orbit_server", "shell", "--command", print_version)
 
     check_bank_across_a_deploy(programs, project_database)
 

@@ -103,7 +103,7 @@ class GlobalAdmin(admin.ModelAdmin):
 @admin.register(User)
 class GlobalUserAdmin(GlobalAdmin, UserAdmin, ModelAdmin):
     permissions_field = "user_permissions"
-    readonly_fields = ("last_login",)
+    readonly_fields = ("last_login", "date_joined")
     form = UserChangeForm
     add_form = UserCreationForm
     change_password_form = AdminPasswordChangeForm

@@ -262,7 +262,8 @@ class WorkerSessionAdmin(OrbitModelAdmin):
 
     @admin.display(description=_("Name"))
     def name(self, session: WorkerSession) -> str:
-        return columns.clipped(session.worker_name)
+        # Names often differ only at the end, so they are wrapped instead of cut.
+        return format_html('<span class="orbit-worker-name">{}</span>', session.worker_name)
 
     def status(self, session: Any) -> str:
         heartbeat_age_us = session.now_us - from_datetime(session.seen_at)

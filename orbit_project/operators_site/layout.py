@@ -174,6 +174,7 @@ UNFOLD: dict[str, Any] = {
         lambda request: static("orbit/admin.js"),
         lambda request: static("orbit/charts.js"),
         lambda request: static("orbit/fallback.js"),
+        lambda request: static("orbit/keyboard.js"),
     ],
     "SIDEBAR": {"show_search": False, "show_all_applications": False, "navigation": _MENU},
 }

@@ -66,6 +66,7 @@ class ActionForm(forms.Form):
 
     seen = forms.CharField(widget=forms.HiddenInput, required=False)
     shown = forms.CharField(widget=forms.HiddenInput, required=False)
+    sent = forms.CharField(widget=forms.HiddenInput, required=False)  # only for `reuseKey` in admin.js
     key = forms.RegexField(r"\A[!-~]+\Z", widget=forms.HiddenInput, max_length=64)  # stored in ASCII columns
 
     def __init__(self, *args: Any, target: Any, **kwargs: Any) -> None:

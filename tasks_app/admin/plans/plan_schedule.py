@@ -84,14 +84,14 @@ class ScheduleForm(forms.Form):
         label=_("Cron expression"),
         required=False,
         max_length=limits.CRON_LENGTH_MAX,
-        widget=UnfoldAdminTextInputWidget(attrs={"placeholder": "0 3 * * *", "autocomplete": "off"}),
+        widget=UnfoldAdminTextInputWidget(attrs={"placeholder": "0 3 * * *"}),
         help_text=_("Minute, hour, day of month, month and day of week. For example, 0 3 * * * runs daily at 03:00."),
     )
     timezone = forms.CharField(
         label=_("Time zone"),
         required=False,
         initial="UTC",
-        widget=UnfoldAdminTextInputWidget(attrs={"list": "orbit-time-zones", "autocomplete": "off"}),
+        widget=UnfoldAdminTextInputWidget(attrs={"list": "orbit-time-zones"}),
         help_text=_("For example, UTC, Europe/Berlin or Asia/Shanghai."),
     )
     interval_ms = Duration(

@@ -135,7 +135,8 @@ def open_step(task: Task) -> str | None:
 
 
 def suggest_handlers(field: forms.Field, handlers: QuerySet[Handler]) -> list[str]:
-    field.widget.attrs |= {"list": "orbit-handlers", "autocomplete": "off"}
+    # With `autocomplete="off"`, the browser's Back button would empty the field.
+    field.widget.attrs["list"] = "orbit-handlers"
     handlers = handlers.exclude(handler_version=celery_calls.VERSION)  # Only Celery can write their payloads.
     names = list(handlers.order_by("handler").values_list("handler", flat=True).distinct()[: SUGGESTIONS_MAX + 1])
     if len(names) > SUGGESTIONS_MAX:

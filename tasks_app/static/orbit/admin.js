@@ -109,16 +109,20 @@ document.addEventListener("submit", (event) => {
   reuseKey(form);
 });
 // Going back loads a form again with a new `key`, and the browser restores what was typed. The history entry remembers
-// the key with which these values were sent, so that the server recognizes the repeat. Other values get another key.
+// the key with which each set of values was sent, so that the server recognizes a repeat. Other values get another key.
+// A form that comes back with an error is another history entry, so the field `sent` carries the keys there.
 function reuseKey(form) {
-  const key = form.querySelector("input[type=hidden][name=key]");
+  const key = form.querySelector("input[type=hidden][name=key]"), sent = form.querySelector("input[type=hidden][name=sent]");
   if (!key) return;
-  const values = [...new FormData(form)].filter(([name]) => !["key", "csrfmiddlewaretoken"].includes(name));
+  const values = [...new FormData(form)].filter(([name]) => !["key", "sent", "csrfmiddlewaretoken"].includes(name));
   let checksum = 0; // The values may be sensitive, so they are not stored.
   for (const character of JSON.stringify([form.action, values])) checksum = (checksum * 131 + character.codePointAt(0)) % 35184372088777;
-  const sent = history.state?.orbitSent;
-  if (sent?.checksum === checksum) key.value = sent.key;
-  else if (sent?.key === key.value) key.value = crypto.getRandomValues(new Uint32Array(4)).join("-");
-  history.replaceState({ ...history.state, orbitSent: { checksum, key: key.value } }, "");
+  const keys = { ...Object.fromEntries(new URLSearchParams(sent.value)), ...history.state?.orbitKeys };
+  keys[checksum] ??= Object.values(keys).includes(key.value) ? similarKey(key.value) : key.value;
+  key.value = keys[checksum];
+  sent.value = new URLSearchParams(keys);
+  history.replaceState({ ...history.state, orbitKeys: keys }, "");
 }
+// Only the random end changes, because some forms use their key as an ID, which begins with the time.
+const similarKey = (key) => key.slice(0, -12) + [...crypto.getRandomValues(new Uint8Array(12))].map((byte) => (byte % 16).toString(16)).join("");
 addEventListener("pageshow", () => document.querySelectorAll("form.orbit-form").forEach((form) => delete form.dataset.orbitSent));

@@ -57,7 +57,7 @@ def chromium_process() -> Iterator[Any]:
 
 @pytest.fixture
 def browser(chromium_process: Any) -> Iterator[WatchedBrowser]:
-    """Fails the test if any of its pages had a script error or an unexpected banner."""
+    """Fails the test if any of its pages had an error in a script or the console, or an unexpected banner."""
     watched = WatchedBrowser(chromium_process)
     yield watched
     assert watched.faults == set()

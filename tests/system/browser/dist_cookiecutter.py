@@ -69,6 +69,7 @@ def test_a_user_logs_in_once_and_replays_a_failed_task(project, browser, picture
         page = stack.enter_context(browser.new_context(base_url=url, ignore_https_errors=True)).new_page()
         page.set_default_timeout(60_000)
         page.route(lambda target: not target.startswith(f"{url}/"), lambda route: route.abort())  # the project's CDN
+        browser.allowed_errors.add("Failed to load resource")  # `watch` checks the requests of Orbit's own pages.
 
         page.goto("/orbit/")
         assert page.url.startswith(f"{url}/accounts/login/")

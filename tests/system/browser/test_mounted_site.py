@@ -109,6 +109,7 @@ def test_a_staff_member_is_told_which_permissions_exist(visit, picture):
 
 def test_a_removed_permission_takes_effect_at_the_next_request(site, visit, browser):
     browser.allowed_banners.add("denied")
+    browser.allowed_errors.add("status of 403")
     page = visit(TASKS, "operate_orbit")
     submit = page.get_by_role("link", name="Submit task").get_attribute("href")
     assert page.request.get(submit).status == 200
@@ -122,6 +123,7 @@ def test_a_removed_permission_takes_effect_at_the_next_request(site, visit, brow
 
 def test_the_menu_and_the_denial_lead_back_to_the_project(site, visit, browser, picture):
     browser.allowed_banners.add("denied")
+    browser.allowed_errors.add("status of 403")
     page = visit("/orbit/", "view_orbit")
     page.get_by_role("link", name="Back to your site").first.click()
     page.wait_for_url(f"{site.url}/admin/")

@@ -6,7 +6,7 @@ import pytest
 
 from tasks_app.domain.plans import plans
 from tasks_app.models import Plan
-from tests.system.browser.conftest import overflow
+from tests.system.browser.conftest import clipped, overflow
 from tests.tasks_app.admin.world import World, detail
 from tests.tasks_app.factories import now
 
@@ -65,6 +65,17 @@ def test_workers_are_found_by_handler_and_version(world: World, log_in, picture)
 
     assert page.locator("#result_list tbody .field-name").all_inner_texts() == ["web-2"]
     assert page.faults == []
+
+
+def test_workers_whose_names_differ_at_the_end_can_be_told_apart(world: World, log_in, picture):
+    for pid in (41871, 41872):
+        world.worker_session(worker_name=f"shop-worker-7d9f8b6c5d-x2kqp.eu-central-1.internal:{pid}")
+    page = log_in("viewer", "about:blank")
+    for width in (1280, 1281, 390):
+        page.set_viewport_size({"width": width, "height": 900})
+        page.goto("/admin/workers_app/workersession/")
+        picture(page, f"workers-names-{width}")
+        assert clipped(page, "#result_list .field-name span") == [] and overflow(page) <= 0
 
 
 @pytest.mark.parametrize("width", ["desktop", "phone"])

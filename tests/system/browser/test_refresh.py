@@ -73,6 +73,18 @@ def test_a_page_refreshes_after_an_action(world: World, log_in):
     assert page.is_visible(".orbit-notice-success")
 
 
+def test_the_counts_and_buttons_of_the_task_list_follow_its_rows(world: World, log_in):
+    page = log_in("operator", "about:blank")
+    hold_refreshes(page)
+    page.goto(f"{TASKS}?state__exact=READY")
+    world.ready()
+
+    page.evaluate("refresh()")
+
+    assert page.inner_text(".orbit-tabs [aria-current]") == "Ready 1"
+    assert page.get_by_role("link", name="Cancel all that match").count() == 1
+
+
 def test_a_script_error_is_reported_and_is_not_called_an_outage(world: World, log_in, browser, picture):
     page = log_in("operator", "about:blank", width="phone", language="zh-hans")
     hold_refreshes(page)
@@ -92,6 +104,7 @@ def test_a_script_error_is_reported_and_is_not_called_an_outage(world: World, lo
 
 def test_a_banner_names_the_failure_until_a_refresh_succeeds(world: World, log_in, browser):
     browser.allowed_banners |= {"unavailable", "denied"}
+    browser.allowed_errors |= {"status of 503", "status of 403", "ERR_FAILED"}
     page = log_in("viewer", "about:blank")
     hold_refreshes(page)
     page.goto("/admin/")

@@ -29,7 +29,8 @@ def test_counts_are_loaded_and_follow_the_queue(world: World, log_in, picture):
     assert page.faults == []
 
 
-def test_a_failed_count_says_so_and_links_to_the_counts(world: World, log_in, picture):
+def test_a_failed_count_says_so_and_links_to_the_counts(world: World, log_in, browser, picture):
+    browser.allowed_errors.add("status of 503")
     page = log_in("viewer", detail(world.queue()))
     page.wait_for_selector(f"{COUNTS} >> text=customer:1")
     page.route("**/busiest/**", lambda route: route.fulfill(status=503))

@@ -33,6 +33,7 @@ def test_the_text_grows_once_despite_a_double_click_a_reload_and_a_lost_response
         page.get_by_text("Writing").wait_for()
         assert page.inner_text("#text") == BEGINNING
         picture(page, "recipe-streaming-writing")
+        browser.allowed_errors.add("ERR_FAILED")
         with page.expect_event("requestfailed"):
             page.route("**/text/", lambda route: route.abort(), times=1)
         (shop.folder / "How is the tea?").touch()

@@ -14,7 +14,8 @@ NOTICE = "[data-orbit-missing]:visible"
 
 
 @pytest.fixture(autouse=True)
-def replaced_policy(monkeypatch, scripts: str) -> None:
+def replaced_policy(monkeypatch, browser, scripts: str) -> None:
+    browser.allowed_errors.add("Content Security Policy")
     policy = f"default-src 'self'; base-uri 'none'; style-src 'self' 'unsafe-inline'; script-src {scripts}"
     add_headers = PageHeadersMiddleware.__call__
 

@@ -142,7 +142,7 @@ class TestAccounts:
         values = {field.name: field.value() for field in response.context["adminform"].form}
         values = {name: getattr(value, "pk", value) for name, value in values.items() if value}
         hidden = dict(re.findall(r'<input type="hidden" name="(seen)" value="(\w*)"', text(response)))
-        return values | hidden | {"date_joined_0": "2026-01-01", "date_joined_1": "00:00"}
+        return values | hidden
 
     def test_an_old_form_does_not_give_a_user_their_access_back(self, superuser, client_of):
         user = client_of("admin").user

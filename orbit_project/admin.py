@@ -56,7 +56,7 @@ def _seen(row: Model) -> str:
 
 
 def _refusing(form: Any) -> Any:
-    class StaleForm(form):  # type: ignore[misc]
+    class StaleForm(form):
         def clean(self) -> None:
             raise ValidationError([STALE, _("Open the page again to see the current values.")])
 

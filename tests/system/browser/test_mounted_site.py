@@ -96,7 +96,8 @@ def test_an_operator_follows_an_outbox_entry_to_its_failed_task_and_replays_it(s
     assert export.headers["content-disposition"].startswith("attachment") and page.user in export.text()
 
 
-def test_a_staff_member_is_told_which_permissions_exist(visit, picture):
+def test_a_staff_member_is_told_which_permissions_exist(visit, browser, picture):
+    browser.allowed_errors.add("status of 403")
     page = visit("/zh-hans/orbit/")
     page.set_viewport_size({"width": 390, "height": 600})
 
@@ -172,7 +173,8 @@ def test_a_token_or_a_header_is_not_a_login(site):
             assert response.status_code == 403 or response.headers["Location"].startswith("/admin/login/")
 
 
-def test_the_page_says_what_to_set_if_the_node_does_not_trust_the_project_or_is_down(visit, picture):
+def test_the_page_says_what_to_set_if_the_node_does_not_trust_the_project_or_is_down(visit, browser, picture):
+    browser.allowed_errors |= {"status of 502", "status of 503"}
     page = visit("/untrusted/", "administer_orbit")
     assert "ORBIT_LOGIN_KEYS" in page.inner_text("main")
     picture(page, "mounted-untrusted")

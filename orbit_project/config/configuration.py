@@ -280,7 +280,7 @@ class Configuration:
     )
     retain_tasks_days: int = _days(30, 1, "How long finished tasks and their attempts are kept")
     retain_dead_letters_days: int = _days(
-        90, 1, "How long dead letters (failed tasks that were neither replayed nor dismissed) are kept"
+        90, 1, "How long dead letters and stopped workflows that were neither replayed nor dismissed are kept"
     )
     retain_events_days: int = _days(30, 1, "How long task events are kept for the event feed and webhooks")
     retain_task_logs_days: int = _days(7, 0, "How long task logs are kept. With 0, workers send no logs")

@@ -11,6 +11,7 @@ from django.db.models import F
 from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.audit import Actor
+from tasks_app.domain.core.records import stopped
 from tasks_app.domain.limits import count_parts
 from tasks_app.domain.plans import plans, syncing
 from tasks_app.domain.queries import wait_reasons
@@ -112,3 +113,6 @@ def _tasks_in_the_way(queue: Queue) -> Iterator[FailedPrecondition]:
     if using_index(dead_letters, "task_needing_attention").exists():
         message = "the queue has dead letters; replay or dismiss them"
         yield FailedPrecondition.about("queue_id", "has dead letters", message)
+    if stopped.of_namespace(queue.namespace_id).filter(queue_id=queue.queue_id).exists():
+        message = "the queue has stopped workflows; replay or dismiss them"
+        yield FailedPrecondition.about("queue_id", "has stopped workflows", message)

@@ -39,7 +39,7 @@ from tasks_app.models.records import (
     ShortHistory,
     TaskLog,
 )
-from tasks_app.models.tasks import Attempt, Child, Step, Task, Wait
+from tasks_app.models.tasks import Attempt, Child, Step, StoppedWorkflow, Task, Wait
 from tasks_app.models.tenancy import (
     Application,
     CountPart,

@@ -337,6 +337,7 @@ class Step(models.Model):
     wait_kind = AsciiField(
         max_length=6, null=True, choices=WaitKind.choices, db_comment="the wait whose deadline the result is, if any"
     )
+    is_atomic = models.BooleanField(null=True, db_comment="true if it committed in a transaction, otherwise NULL")
     # The row with the task's highest number has its current totals, so that a new step needs no sum over all rows.
     total_steps = models.IntegerField(null=True, db_comment="in the task's last row: its DONE steps; NULL: not counted")
     total_step_bytes = models.IntegerField(null=True, db_comment="in the task's last row: the size of their results")
@@ -380,6 +381,22 @@ class Wait(models.Model):
         db_table = "orbit_wait"
         default_permissions = ()
         indexes = [models.Index(fields=["child_id"], name="wait_for_child")]
+
+    def __str__(self) -> str:
+        return self.task_id
+
+
+class StoppedWorkflow(models.Model):
+    """A workflow that a cancel has ended after a once-only or atomic step. A replay deletes the row."""
+
+    task_id = IdField(primary_key=True, db_comment="the canceled task's ID")
+    namespace_id = IdField(db_comment="the namespace that it belongs to")
+    dismissed_at = InstantField(null=True, db_comment="when it was dismissed; NULL: it needs attention")
+
+    class Meta:
+        db_table = "orbit_stopped_workflow"
+        default_permissions = ()
+        indexes = [models.Index(fields=["dismissed_at", "namespace_id", "task_id"], name="stopped_in_namespace")]
 
     def __str__(self) -> str:
         return self.task_id

@@ -158,6 +158,7 @@ class StepItem(Item):
     reconcile_call: str | None = None  # JSON text as sent, for the worker that answers the inquiry
     wait_kind: str | None = None  # only with DONE: the result is the deadline of this `WaitKind`
     reads_pages: bool = False  # whether its worker does, which decides the limits
+    is_atomic: bool = False  # only with DONE: the step has committed a transaction
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,6 +221,7 @@ class FinishItem(Item):
     # With `wait`: the task is due, but the worker cannot run it yet, for example because of a Celery rate limit.
     postponed: bool = False
     snooze: Snooze | None = None
+    has_undone: bool = False  # only with CANCELED: the task has undone its work
 
     @property
     def attempts(self) -> tuple[AttemptRef, ...]:

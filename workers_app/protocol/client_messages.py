@@ -262,6 +262,7 @@ def _step_item(sent: frames.StepItem, fault: OrbitError | None) -> StepItem:
     item = StepItem(_ref(sent), sent.name, StepEvent(sent.__struct_config__.tag), fault=fault)
     if isinstance(sent, frames.StepDone):
         item.result, item.wait_kind = text_of(sent.result), sent.wait
+        item.is_atomic = sent.atomic
     elif isinstance(sent, frames.StepBegun) and sent.reconcile is not None:
         item.reconcile_after_ms, item.reconcile_call = sent.reconcile.after_ms, text_of(sent.reconcile.call)
     return item
@@ -279,6 +280,8 @@ def _finish_item(sent: frames.FinishItem, fault: OrbitError | None) -> FinishIte
     if isinstance(sent, frames.Failed):
         item.retryable, item.retry_requested = sent.retryable, sent.retry_requested
         item.retry_after_ms = sent.retry_after_ms
+    elif isinstance(sent, frames.Canceled):
+        item.has_undone = sent.undone
     elif isinstance(sent, frames.Waiting) and fault is None:
         _add_wait(item, sent)
     return item

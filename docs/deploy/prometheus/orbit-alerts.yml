@@ -35,6 +35,14 @@ groups:
           summary: '{{ $value }} dead letters need attention'
           description: 'Tasks failed permanently and have not been replayed or dismissed.'
           runbook: docs/production/runbook.md#orbitdeadletters
+      - alert: OrbitStoppedWorkflows
+        expr: 'max(orbit_needs_person{kind="stopped_workflows"}) > 0'
+        for: 1h
+        labels: {severity: ticket}
+        annotations:
+          summary: '{{ $value }} workflows were canceled halfway'
+          description: 'They completed a once-only or atomic step, and have not been replayed or dismissed.'
+          runbook: docs/production/runbook.md#orbitstoppedworkflows
       - alert: OrbitSilentNodes
         expr: 'max(orbit_needs_person{kind="silent_nodes"}) > 0'
         for: 2m

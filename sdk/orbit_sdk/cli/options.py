@@ -60,6 +60,10 @@ Reason = Annotated[str, Option(help="Reason to record in the audit log.")]
 Revision = Annotated[str | None, Option(help="Expected revision (default: the current one).")]
 Limit = Annotated[int, Option(min=1, max=200)]
 Cursor = Annotated[str | None, Option(help="Cursor from the previous page.")]
+SkipChangedCalls = Annotated[
+    bool,
+    Option("--skip-changed-calls", help="Count a workflow's changed call as the earlier one, and do not make it."),
+]
 NewPriority = Annotated[int | None, Option(help="New priority (default: unchanged).")]
 
 

@@ -85,6 +85,7 @@ WATCH_PERIOD = timedelta(days=30)
 
 # A deleted task leaves nothing behind by which its ID could be told from one that never existed.
 NO_SUCH_TASK = "no such task; it may have been deleted after its retention period"
+SKIPPING_NEEDS_STEPS = "cannot be used in a replay that starts over, which makes every call again"
 NOT_LATEST_CALL = "the task is not the latest call of its debounce key, so a replay could overwrite newer work"
 
 # A task with the option `sensitive` has its payload erased after it ends. If a reconciliation has ended it, the payload

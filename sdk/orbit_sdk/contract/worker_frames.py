@@ -249,6 +249,7 @@ class StepBegun(_StepEvent, tag="BEGUN"):
 class StepDone(_StepEvent, tag="DONE"):
     result: Omittable[Annotated[AnyJson, doc("Any JSON value of at most 512 KiB.")]] = None
     wait: Omittable[WaitKind] = None
+    atomic: Annotated[bool, doc("The step has committed a transaction, which a cancel does not undo.")] = False
 
 
 # A step that had begun has had no effect.
@@ -310,6 +311,7 @@ class Failed(_Outcome, tag="FAILED"):
 
 class Canceled(_Outcome, tag="CANCELED"):
     error: Omittable[ErrorReport] = None
+    undone: Annotated[bool, doc("The task has undone its work after the cancel, so it needs no operator.")] = False
 
 
 # The attempt has ended, but the worker cannot tell whether its work took effect.

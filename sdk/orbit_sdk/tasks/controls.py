@@ -106,21 +106,26 @@ class Controls:
         workflow_calls.check()
         self._control().signal(name, payload)
 
-    def replay(self, *, steps: bool = True) -> Self:
+    def replay(self, *, steps: bool = True, skip_changed_calls: bool = False) -> Self:
         """Run a failed, expired or canceled task again, and return the new task's result or handle.
 
         A workflow skips its recorded steps, unless `steps` is False. If the task was replayed before, this acts on its
         latest replay, and only returns that one if it is unfinished or has succeeded. A double click starts one task.
+
+        With `skip_changed_calls`, a workflow's call with other arguments counts as the earlier one in its place.
 
         The request goes to Orbit at once, even inside a transaction. Raises FailedPrecondition if the task is
         unfinished or has succeeded.
         """
         if not isinstance(steps, bool):
             raise InvalidRequest("steps", "must be True or False")
+        if not isinstance(skip_changed_calls, bool):
+            raise InvalidRequest("skip_changed_calls", "must be True or False")
         task_id = self._control().id_in_orbit()
         if task_id is None:
             raise cannot_replay("it has not reached Orbit")
-        return self._for_task(replay_latest(self._reader().client, task_id, steps=steps))
+        replay_id = replay_latest(self._reader().client, task_id, steps=steps, skip_changed_calls=skip_changed_calls)
+        return self._for_task(replay_id)
 
     @property
     def waiting_for(self) -> WaitingFor | None:
@@ -151,9 +156,9 @@ class Controls:
         """The async form of `signal`."""
         await workflow_calls.from_coroutine(lambda: self._in_thread(lambda: self.signal(name, payload)))
 
-    async def areplay(self, *, steps: bool = True) -> Self:
+    async def areplay(self, *, steps: bool = True, skip_changed_calls: bool = False) -> Self:
         """The async form of `replay`."""
-        return await self._in_thread(lambda: self.replay(steps=steps))
+        return await self._in_thread(lambda: self.replay(steps=steps, skip_changed_calls=skip_changed_calls))
 
     async def awaiting_for(self) -> WaitingFor | None:
         """The async form of `waiting_for`."""
@@ -207,7 +212,7 @@ class DirectControl:
         return []
 
 
-def replay_latest(client: OrbitClient, task_id: str, *, steps: bool) -> str:
+def replay_latest(client: OrbitClient, task_id: str, *, steps: bool, skip_changed_calls: bool = False) -> str:
     """Return the ID of the task's latest replay, after creating one if none is unfinished or has succeeded."""
     task = client.get_task(task_id)
     is_replay = False
@@ -218,9 +223,9 @@ def replay_latest(client: OrbitClient, task_id: str, *, steps: bool) -> str:
             return task.task_id
         raise cannot_replay(f"it is {task.state}")
     # With the revision, the key is new after an operator has undone a replay.
-    key = f"replay:{task.task_id}:{task.revision}:{steps:d}"
+    key = f"replay:{task.task_id}:{task.revision}:{steps:d}{':skip' if skip_changed_calls else ''}"
     try:
-        return client.replay_task(key, task.task_id, steps=steps).task_id
+        return client.replay_task(key, task.task_id, steps=steps, skip_changed_calls=skip_changed_calls).task_id
     except AlreadyExists:  # Someone else has just replayed it.
         replayed_as = client.get_task(task.task_id).replayed_as
         if replayed_as is None:

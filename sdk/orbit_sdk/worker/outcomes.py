@@ -183,6 +183,7 @@ class Report:
     is_postponed: bool = False
     snooze_ms: int | None = None
     hold: str | None = None
+    has_undone: bool = False  # The canceled task has undone its work.
 
     def item(self, attempt_id: str, fencing_token: str) -> frames.FinishItem:
         """Return the report as an item of a `finish` message."""
@@ -191,7 +192,7 @@ class Report:
             return frames.Succeeded(*ids, frames.raw(self.result))
         error = self.error_report
         if self.outcome == "CANCELED":
-            return frames.Canceled(*ids, error)
+            return frames.Canceled(*ids, error, self.has_undone)
         if self.outcome == "WAITING":
             wait = None if self.wait is None else msgspec.json.decode(self.wait, type=frames.Wait)
             snooze = None if self.snooze_ms is None else frames.Snooze(self.snooze_ms, cast("Any", self.hold))

@@ -254,9 +254,16 @@ class Inbox:
         self.wake()
 
     def report_step(
-        self, attempt: Attempt, name: str, event: str, result: str | None, wait: str | None = None
+        self,
+        attempt: Attempt,
+        name: str,
+        event: str,
+        result: str | None,
+        wait: str | None = None,
+        *,
+        is_atomic: bool = False,
     ) -> Future[None]:
-        report = StepReport(attempt, name, event, result, wait)
+        report = StepReport(attempt, name, event, result, wait, is_atomic=is_atomic)
         self._steps.append(report)
         self.wake()
         return report.committed

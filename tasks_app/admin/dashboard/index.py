@@ -64,6 +64,7 @@ _TASK, _QUEUE = "tasks_app.task", "tasks_app.queue"
 add_tile("unknown", _("Unknown outcomes"), attention.unknown_tasks, _TASK, url="tasks_app_unknown")
 add_tile("halted", _("Halted sequences"), halts.halted_sequences, _TASK, url="tasks_app_halted_sequences")
 add_tile("dead", _("Dead letters"), attention.dead_letters, _TASK, url="tasks_app_dead_letters")
+add_tile("stopped", _("Stopped workflows"), attention.stopped_workflows, _TASK, "?attention=STOPPED", is_optional=True)
 add_tile("starving", _("Starving priorities"), attention.starving, _QUEUE, url="tasks_app_queue_backlog")
 add_tile("full", _("Queues at their limit"), attention.full_queues, _QUEUE, "?full=1")
 add_tile("paused", _("Paused queues"), attention.paused_queues, _QUEUE, "?paused__exact=1")
@@ -110,6 +111,7 @@ _EXPLANATIONS: Final = {
     "unknown": _("These tasks were interrupted and may or may not have taken effect. Check each one and resolve it."),
     "halted": _("The first task of each of these sequences failed, so the later ones cannot start."),
     "dead": _("These tasks failed and will not be retried automatically."),
+    "stopped": _("These workflows were canceled halfway, and have not undone their work."),
     "starving": _("Due tasks of these priorities have waited too long for a worker."),
     "full": _("These queues have reached their limit of running or unfinished tasks."),
     "paused": _("These queues accept tasks but do not start them."),

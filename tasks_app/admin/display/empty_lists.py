@@ -58,6 +58,7 @@ _TASK_TABS: Final = {
     "state__exact=FAILED": _("Tasks appear here when they have failed and will not be retried."),
     "state__exact=CANCELED": _("Canceled and revoked tasks appear here until their retention period ends."),
     "attention=DEAD": _("Failed tasks that will not be retried appear here, for you to replay or dismiss."),
+    "attention=STOPPED": _("Workflows appear here if they were canceled after a once-only or atomic step."),
     "attention=UNKNOWN": _("Tasks appear here if they were interrupted and are not safe to repeat."),
 }
 

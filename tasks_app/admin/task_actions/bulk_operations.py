@@ -4,6 +4,7 @@ A large operation is stored in several rows, its *parts*. These pages list only 
 """
 
 from typing import Any, Final
+from urllib.parse import urlencode
 
 from django.contrib import admin, messages
 from django.core.exceptions import PermissionDenied
@@ -14,20 +15,21 @@ from django.shortcuts import redirect
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import gettext_noop
 
-from tasks_app.admin.access import NO_TENANT, application_ids
+from tasks_app.admin.access import NO_TENANT, application_ids, namespace_ids
 from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.dashboard.index import clear_attention_cache
 from tasks_app.admin.display import calls, columns, error_messages
 from tasks_app.admin.forms.actions import LIST_FILTERS, STALE, operator_of_request
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain import audit
+from tasks_app.domain.core.records import stopped
 from tasks_app.domain.operators import bulk
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.errors import NotFound
 from tasks_app.errors import PermissionDenied as DomainPermissionDenied
 from tasks_app.ids import is_id
 from tasks_app.instants import US_PER_SECOND, to_datetime
-from tasks_app.models import BulkOperation, BulkVerb
+from tasks_app.models import BulkOperation, BulkVerb, Task
 
 UNATTENDED_SECONDS: Final = 30  # if a batch is this late, the page says that no server runs the operation
 RESULTS_PER_PAGE: Final = 50
@@ -131,11 +133,22 @@ class BulkOperationAdmin(OrbitModelAdmin):
             raise PermissionDenied from error
         context = _summary(progress) | _results_page(request, progress)
         context["list_query"] = request.GET.get(LIST_FILTERS, "")
+        context["stopped_query"] = _stopped_query(request, progress)
         if progress.remaining:
             context["seen"] = _seen(bulk_id, stops=progress.is_running)
         else:
             clear_attention_cache()  # the page stops refreshing, so the menu must have its final counts
         return self.render(request, "operation.html", TITLES[BulkVerb(progress.operation.verb)], **context)
+
+
+def _stopped_query(request: HttpRequest, progress: bulk.Progress) -> str:
+    """Returns the filters that list the workflows that have stopped since a cancel began, or "" if none has."""
+    operation = progress.operation
+    if operation.verb != BulkVerb.CANCEL:
+        return ""
+    since = Task.objects.filter(stopped.in_namespaces(namespace_ids(request)), finished_at__gte=operation.created_at)
+    filters = {"attention": stopped.ATTENTION, "finished_at__gte": operation.created_at.isoformat()}
+    return urlencode(filters) if since.exists() else ""
 
 
 def _stop_or_resume(request: HttpRequest, bulk_id: str) -> None:

@@ -40,6 +40,7 @@ from tasks_app.domain.cancels.cancellation import CANCELABLE
 from tasks_app.domain.cancels.standing_cancels import caused_by_cancel
 from tasks_app.domain.controls import bulk_actions
 from tasks_app.domain.controls.run_now import IS_DELAYED
+from tasks_app.domain.core.records import stopped
 from tasks_app.domain.operators import bulk
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.workflows.children import FLOW_HANDLER
@@ -217,10 +218,11 @@ class BulkSelectionPages(OrbitModelAdmin):
         # For a filter by tag, `in_states` lists the matching IDs if they are few. It only speeds up the query.
         in_states = listing.scan.candidates.in_states(action.STATES) if listing.scan.candidates else Q()
         tasks: QuerySet[Task] = listing.queryset.filter(in_states, action.ELIGIBLE).order_by()
-        # Only dead letters can be dismissed. Their column `attention` is DEAD, and its index begins with the namespace.
-        # A replay uses that index too if the list has the filter "Needs attention".
-        replays_dead_letters = verb is BulkVerb.REPLAY and bool(request.GET.get("attention"))
-        if verb is BulkVerb.DISMISS or replays_dead_letters:
+        # The index of dead letters, whose column `attention` is DEAD, begins with the namespace. A dismissal uses it
+        # unless a stopped workflow matches, and a replay if the list has only dead letters.
+        replays_dead_letters = verb is BulkVerb.REPLAY and request.GET.getlist("attention") == ["DEAD"]
+        dismisses_dead_letters = verb is BulkVerb.DISMISS and not _has_stopped_workflow(request, listing)
+        if dismisses_dead_letters or replays_dead_letters:
             return tasks.filter(namespace_id__in=namespace_ids(request), attention="DEAD")
         if verb is BulkVerb.RUN_NOW and not (with_delayed or includes_delayed(request)):
             tasks = tasks.exclude(IS_DELAYED)
@@ -379,6 +381,10 @@ def signed_selection(request: HttpRequest, salt: str) -> list[Any] | None:
         return None
     except signing.BadSignature:
         raise PermissionDenied from None
+
+
+def _has_stopped_workflow(request: HttpRequest, listing: KeysetChangeList) -> bool:
+    return bool(listing.queryset.filter(stopped.in_namespaces(namespace_ids(request))).exists())
 
 
 def _salt(request: HttpRequest) -> str:

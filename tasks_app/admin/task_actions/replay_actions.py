@@ -5,6 +5,7 @@ or *once-only* like a payment. Starting over repeats both kinds, so it needs a c
 one click, which is delayed so that "Undo" can cancel it.
 """
 
+import json
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
@@ -41,6 +42,7 @@ from tasks_app.contract.celery_calls import hides_arguments
 from tasks_app.contract.child_counts import with_continued_originals
 from tasks_app.databases.transactions import reading
 from tasks_app.domain.controls import replays
+from tasks_app.domain.core.records import stopped
 from tasks_app.domain.merging import debounced_replays
 from tasks_app.domain.operators.rights import Operator, Right, allowed
 from tasks_app.domain.workflows.inheritance import Edits, Records, SignalCorrection
@@ -115,7 +117,7 @@ def _undo_retry(operator: Operator, task: Task, data: FormData) -> Outcome:
 
 class ReplayForm(ReasonForm):
     # The first two fields exist only in `EditAndReplayForm`.
-    field_order = ("payload", "other_format", "steps", "checked", "priority", "reason")
+    field_order = ("payload", "other_format", "steps", "checked", "skip_changed_calls", "priority", "reason")
     preselects_steps: ClassVar[bool] = True
 
     steps = fields.Radios(label=_("Recorded steps and signals"), required=False)
@@ -177,12 +179,43 @@ class ReplayForm(ReasonForm):
         check_priority(data.get("priority"), self.target.namespace)
 
 
+class UnchangedReplayForm(ReplayForm):
+    """Offers to skip changed calls. The forms that correct the input always skip them."""
+
+    skip_changed_calls = forms.BooleanField(
+        label=_("Skip changed calls"),
+        required=False,
+        widget=UnfoldBooleanWidget,
+        help_text=_(
+            "A call with other arguments counts as the earlier call in its place, and is not made. "
+            "No call is repeated. Choose this only if the earlier calls did the intended work."
+        ),
+    )
+
+    def prepare(self) -> None:
+        super().prepare()
+        if not _has_changed_call(self.target):
+            del self.fields["skip_changed_calls"]
+
+    def clean(self) -> None:
+        super().clean()
+        if self.cleaned_data.get("skip_changed_calls") and self.cleaned_data.get("steps") == StepChoice.START_OVER:
+            self.add_error("skip_changed_calls", _("Starting over makes every call again, so none can be skipped."))
+
+
+def _has_changed_call(task: Task) -> bool:
+    if task.error_code != "STEP_CHANGED":
+        return False
+    details = json.loads(task.error or "{}", parse_int=float).get("details")  # `int` refuses very long numbers.
+    return isinstance(details, dict) and "changed_call" in details
+
+
 @ACTIONS.add(
     "replay",
     _("Replay"),
     _("Runs this task again as a new task, with the same queue and payload. This task keeps its state and history."),
     right=Right.REPLAY,
-    form=ReplayForm,
+    form=UnchangedReplayForm,
     applies_to=_is_replayable,
 )
 def _replay_unchanged(operator: Operator, task: Task, data: FormData) -> Outcome:
@@ -194,13 +227,19 @@ def _replay(
 ) -> Outcome:
     step_choice = data.get("steps")
     keeps_steps = step_choice != StepChoice.START_OVER
+    edits = Edits(
+        payload,
+        signal,
+        rerun_repeatable=step_choice == StepChoice.RERUN_REPEATABLE,
+        skip_changed_calls=data.get("skip_changed_calls", False),
+    )
     receipt = replays.replay(
         allowed(operator, Right.REPLAY, task),
         task.pk,
         key=data["key"],
         priority=data.get("priority"),
         steps=keeps_steps,
-        edits=Edits(payload, signal, rerun_repeatable=step_choice == StepChoice.RERUN_REPEATABLE),
+        edits=edits,
         reason=data["reason"],
         actor=operator.actor,
     )
@@ -377,15 +416,17 @@ ACTIONS += [
     "dismiss",
     _("Dismiss"),
     _(
-        "Removes this task from the dead letters without running it. The task and its error are kept, "
+        "Marks this task as needing no more attention, without running it. The task and its error are kept, "
         "but a sensitive task loses its arguments, error message and logs, and cannot be replayed."
     ),
     right=Right.DISMISS,
-    applies_to=is_dead_letter,
+    applies_to=lambda task: is_dead_letter(task) or stopped.is_stopped(task),
     is_dangerous=True,
 )
 def _dismiss(operator: Operator, task: Task, data: FormData) -> Outcome:
     replays.dismiss(allowed(operator, Right.DISMISS, task), task.pk, reason=data["reason"], **guarded(operator, data))
+    if task.state == TaskState.CANCELED:
+        return Outcome(_("The task was removed from the stopped workflows."))
     return Outcome(_("The task was removed from the dead letters."))
 
 

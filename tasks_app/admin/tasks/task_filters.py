@@ -51,8 +51,8 @@ from tasks_app.admin.lists.json_search import payload_contains
 from tasks_app.admin.lists.paging import Scanned, mark_indexed, scan_of
 from tasks_app.contract.limits import decode_tags
 from tasks_app.databases.dialect import Query
-from tasks_app.databases.index_hints import using_index
-from tasks_app.domain.core.records import tags
+from tasks_app.databases.index_hints import PRIMARY, using_index
+from tasks_app.domain.core.records import stopped, tags
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.reports.attention import LATE_SECONDS, seconds_ago
 from tasks_app.ids import LEAD_US, id_floor, is_id
@@ -90,12 +90,25 @@ def _needing_attention(attention: str) -> Callable[[HttpRequest], Q]:
     return condition
 
 
+def _stopped(request: HttpRequest) -> Q:
+    # The database starts from the table of stopped workflows, and finds each task by its primary key.
+    return _in_index(request, PRIMARY, stopped.in_namespaces(listed_namespace_ids(request) or namespace_ids(request)))
+
+
+STATE_BY_ATTENTION: Final = {
+    "DEAD": TaskState.FAILED,
+    "UNKNOWN": TaskState.UNKNOWN,
+    stopped.ATTENTION: TaskState.CANCELED,
+}
+
+
 class AttentionFilter(ConditionFilter):
     title = _("Needs attention")
     parameter_name = "attention"
     options = {
         "UNKNOWN": (_("Unknown outcomes"), _needing_attention("UNKNOWN")),
         "DEAD": (_("Dead letters"), _needing_attention("DEAD")),
+        stopped.ATTENTION: (_("Stopped workflows"), _stopped),
     }
 
 
@@ -161,7 +174,7 @@ class SituationFilter(ConditionFilter):
 # The states that another filter implies, by its parameter and value. The tag's tasks in other states need not be read.
 _IMPLIED_STATES: Final[dict[str, dict[str, Collection[TaskState]]]] = {
     StateFilter.parameter_name: {state.value: [state] for state in TaskState},
-    AttentionFilter.parameter_name: {"DEAD": [TaskState.FAILED], "UNKNOWN": [TaskState.UNKNOWN]},
+    AttentionFilter.parameter_name: {kind: [state] for kind, state in STATE_BY_ATTENTION.items()},
     SituationFilter.parameter_name: {
         **dict.fromkeys(("held", "slow", "stopping"), LEASED),
         "late": [TaskState.READY],

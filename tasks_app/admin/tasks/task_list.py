@@ -32,6 +32,7 @@ from tasks_app.admin.tasks.unknown_outcomes import IncidentFilter, list_details
 from tasks_app.contract import celery_calls
 from tasks_app.databases.index_hints import PRIMARY, using_index, with_ids
 from tasks_app.domain.controls.replays import WAS_UNDONE
+from tasks_app.domain.core.records import stopped
 from tasks_app.domain.core.records.references import idempotency_keys
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.reports import statistics, tag_counts
@@ -164,7 +165,10 @@ class TaskList(OrbitModelAdmin):
         have_waited = set(Wait.objects.filter(pk__in=[task.pk for task in rows]).values_list("pk", flat=True))
         canceled_replays = [task.pk for task in rows if task.replayed_from and task.state == TaskState.CANCELED]
         undone = set(with_ids(Task, canceled_replays).filter(WAS_UNDONE).values_list("pk", flat=True))
+        stopped_ids = stopped.among([task.pk for task in rows if stopped.may_apply(task.state, task.steps)])
+        waits |= dict.fromkeys(stopped_ids, str(_("Canceled halfway")))
         for task in rows:
+            task.is_stopped = task.pk in stopped_ids
             # This replay was taken back, so only its original can be replayed.
             task.is_undone = task.pk in undone
             task.has_waited = task.pk in have_waited
@@ -265,7 +269,7 @@ def _possible_states(request: HttpRequest) -> set[str]:
     # A repeated parameter matches any of its values, so it is not used to rule out states.
     params = {name: values[0] for name, values in request.GET.lists() if len(values) == 1}
     if params.get("attention"):
-        return {TaskState.FAILED if params["attention"] == "DEAD" else TaskState.UNKNOWN}
+        return {task_filters.STATE_BY_ATTENTION.get(str(params["attention"]), TaskState.UNKNOWN)}
     if params.get("state__exact"):
         return {str(params["state__exact"])}
     if params.get("question") in _LEASED_CONDITIONS or params.get("worker"):
@@ -286,12 +290,14 @@ def _usable_actions(request: HttpRequest, change_list: KeysetChangeList) -> set[
     """
     if not change_list.result_list:
         return set()
+    for_stopped = {"dismiss"} if any(task.is_stopped for task in change_list.result_list) else set()
     has_other_pages = change_list.first_address or change_list.previous_address or change_list.next_address
     has_scan_stopped_early = bool(change_list.scanned_rows)
     if has_other_pages or has_scan_stopped_early:
         states = _possible_states(request)
-        return {action for action, _label, _right, applies_to in _BULK_ACTIONS if not states.isdisjoint(applies_to)}
-    return {
+        usable = {action for action, _label, _right, applies_to in _BULK_ACTIONS if not states.isdisjoint(applies_to)}
+        return usable | for_stopped
+    return for_stopped | {
         action
         for action, _label, _right, applies_to in _BULK_ACTIONS
         for task in change_list.result_list

@@ -31,6 +31,7 @@ from tasks_app.admin.tasks.timeline import Timeline, elapsed_text
 from tasks_app.contract.celery_calls import hides_arguments, shown_payload
 from tasks_app.databases.transactions import database_now_us, reading
 from tasks_app.domain.controls.replays import was_undone
+from tasks_app.domain.core.records import stopped
 from tasks_app.domain.core.records.late_attempts import reporting_workers
 from tasks_app.domain.core.records.references import idempotency_keys
 from tasks_app.domain.inquiries.status import is_being_checked
@@ -135,6 +136,7 @@ class TaskPage(OrbitModelAdmin):
             "has_more_blockers": len(blocker_ids) >= wait_reasons.HOLDERS_MAX,
             "halt": sequences.halt_by(target),
             "is_unknown": is_unknown,
+            "is_stopped": stopped.is_stopped(target),
             "still_running_on": may_still_run and reporting_workers([target.task_id]).get(target.task_id),
             "inquiry": inquiry_notice(target.task_id, may_read=may_read) if is_unknown else None,
             "open_step": unresolved_step,

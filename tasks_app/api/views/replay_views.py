@@ -32,6 +32,7 @@ from tasks_app.domain.controls import bulk_replay, replays
 from tasks_app.domain.controls.bulk_replay import ReplayCriteria
 from tasks_app.domain.queries import reads
 from tasks_app.domain.reports import halts
+from tasks_app.domain.workflows.inheritance import Edits
 from tasks_app.errors import InvalidArgument
 from tasks_app.instants import format_rfc3339
 from tasks_app.states import REPLAYABLE, Action, TaskState
@@ -48,10 +49,16 @@ _HALTED_SEQUENCE: Final = response_object(
 )
 
 
+_SkipChangedCalls = Annotated[
+    bool, doc("Whether a workflow's call counts as made if an earlier one in its place had other arguments.")
+]
+
+
 class ReplayRequest(Message):
     priority: Omittable[PolicyPriority] = None
     delay_ms: Omittable[Delay] = None
     steps: Annotated[bool, doc("Whether the new task inherits completed steps.")] = True
+    skip_changed_calls: _SkipChangedCalls = False
 
 
 class ReplaySelection(Message):
@@ -62,6 +69,7 @@ class ReplaySelection(Message):
     handler: Omittable[str] = None
     tag: Omittable[Name] = None
     priority: Omittable[PolicyPriority] = None
+    skip_changed_calls: _SkipChangedCalls = False
 
 
 class DismissRequest(Message):
@@ -95,6 +103,7 @@ class TaskReplay(TaskEndpoint):
             priority=body.priority,
             delay_ms=body.delay_ms,
             steps=body.steps,
+            edits=Edits(skip_changed_calls=body.skip_changed_calls),
             actor=self.actor,
             traceparent=self.context.traceparent,
         )
@@ -129,6 +138,7 @@ class TasksReplay(TaskEndpoint):
             tag=body.tag,
             limit=body.limit,
             priority=body.priority,
+            skip_changed_calls=body.skip_changed_calls,
         )
         with self.batch_budget() as is_over:
             items = bulk_replay.replay_many(self.principal, criteria, key=key, is_over=is_over, actor=self.actor)
@@ -141,7 +151,7 @@ class TaskDismiss(TaskEndpoint):
         "dismiss_task",
         action=Action.TASKS_REPLAY,
         tag=TAG,
-        summary="Dismiss a failed task from the dead letters",
+        summary="Dismiss a dead letter or a stopped workflow",
         description="This request is idempotent.",
         body=DismissRequest,
         responses={200: Returns(response_object(task=ref("Task")), "Dismissed.")},

@@ -186,6 +186,12 @@ class Tasks(TaskEndpoint):
             Parameter(
                 "dead", BOOLEAN, "Filter for dead letters: FAILED tasks that have not been replayed or dismissed."
             ),
+            Parameter(
+                "stopped",
+                BOOLEAN,
+                "Filter for stopped workflows: tasks that were canceled after a once-only or atomic step, have not "
+                "undone their work, have no `on_failure` task, and have not been replayed or dismissed.",
+            ),
             Parameter("parent_task_id", ref("Id"), "Return only the children of the task with this ID or reference."),
             Parameter(
                 "results",
@@ -499,6 +505,7 @@ def _filter(query: Query, queue_id: str | None) -> TaskFilter:
         created_from=query.instant("created_from"),
         created_to=query.instant("created_to"),
         dead=query.flag("dead"),
+        stopped=query.flag("stopped"),
         parent_task_id=parent_task_id,
         with_results=with_results,
         fairness_key=query.name("fairness_key"),

@@ -19,6 +19,7 @@ from django.db.models import Count, Max, QuerySet
 
 from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import database_now_us, reading
+from tasks_app.domain.core.records import stopped
 from tasks_app.domain.queries.wait_reasons import Reason, explain_ready, has_worker
 from tasks_app.domain.reports import halts
 from tasks_app.domain.reports.statistics import ready_groups, ready_tasks_sql
@@ -74,6 +75,7 @@ _WORDING: Final = {
     Kind.DEAD_LETTERS: ("dead letter", "dead letters", "/admin/tasks_app/task/?attention=DEAD"),
     Kind.STALLED_QUEUES: ("queue is stalled", "queues are stalled", "/admin/tasks_app/queue/"),
 }
+_STOPPED_SUBJECTS: Final = ("workflow was canceled halfway", "workflows were canceled halfway")
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +102,8 @@ def summarize(namespace_id: str, kind: Kind, problems: Sequence[Problem]) -> Sum
     singular, plural, list_path = _WORDING[kind]
     if len(problems) == 1 and problems[0].subjects:
         singular, plural = problems[0].subjects
+    elif any(problem.subjects == _STOPPED_SUBJECTS for problem in problems):  # The list of dead letters lacks these.
+        singular, plural, list_path = "task needs attention", "tasks need attention", "/admin/"
     count = sum(problem.count for problem in problems)
     if kind is Kind.STALLED_QUEUES:  # A queue has a problem for each reason.
         count = len({problem.path for problem in problems})
@@ -179,7 +183,7 @@ def _worker_has_more_attempts(incident: Incident, lease_us: int) -> bool:
 
 
 def dead_letters(namespace_id: str, queue_scope: Collection[str] | None = None) -> list[Problem]:
-    """Returns one problem for the halted sequences, and one for the other dead letters.
+    """Returns one problem each for the halted sequences, the other dead letters and the stopped workflows.
 
     They are separate so that a recent alert about dead letters does not delay one about a halt.
     """
@@ -188,7 +192,12 @@ def dead_letters(namespace_id: str, queue_scope: Collection[str] | None = None) 
     halted = halts.of_namespace(namespace_id, queue_scope)
     if halt_problems := _halt_problems(halted):
         dead = dead.exclude(pk__in=halted.values("head_id"))
-    return halt_problems + _dead_letter_problems(namespace_id, dead)
+    stopped_workflows = tasks.filter(stopped.in_namespaces([namespace_id]))
+    stopped_problems = [
+        replace(problem, key="stopped workflows", subjects=_STOPPED_SUBJECTS)
+        for problem in _ended_task_problems(namespace_id, stopped_workflows, stopped.ATTENTION)
+    ]
+    return halt_problems + _ended_task_problems(namespace_id, dead, "DEAD") + stopped_problems
 
 
 def _halt_problems(halted: QuerySet[TaskSequence]) -> list[Problem]:
@@ -206,14 +215,14 @@ def _halt_problems(halted: QuerySet[TaskSequence]) -> list[Problem]:
     return [Problem("halted sequences", len(heads), facts, path, times, subjects=subjects)]
 
 
-def _dead_letter_problems(namespace_id: str, dead: QuerySet[Task]) -> list[Problem]:
-    groups = list(dead.values_list("handler__handler").annotate(Count("pk"), Max("finished_at")))
+def _ended_task_problems(namespace_id: str, tasks: QuerySet[Task], attention: str) -> list[Problem]:
+    groups = list(tasks.values_list("handler__handler").annotate(Count("pk"), Max("finished_at")))
     if not groups:
         return []
     counts = Counter({handler: count for handler, count, _ in groups})
     last_at, last_handler = max((from_datetime(at), handler) for handler, _, at in groups)
     facts = {"handler": _listed(counts), "latest": f"{last_handler} at {_time_text(last_at)}"}
-    path = f"/admin/tasks_app/task/?attention=DEAD&namespace__namespace_id__exact={namespace_id}"
+    path = f"/admin/tasks_app/task/?attention={attention}&namespace__namespace_id__exact={namespace_id}"
     return [Problem(namespace_id, counts.total(), facts, path, [last_at])]
 
 

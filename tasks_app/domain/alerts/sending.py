@@ -26,6 +26,7 @@ from tasks_app.databases.transactions import Tx
 from tasks_app.domain.alerts import channels, problems
 from tasks_app.domain.alerts.channels import Channel
 from tasks_app.domain.alerts.problems import Kind, Problem, Summary
+from tasks_app.domain.core.records import stopped
 from tasks_app.models import Namespace, Task
 from tasks_app.observability.telemetry import logger
 from tasks_app.outbound import call_once
@@ -91,7 +92,7 @@ def _backlog_searches() -> Iterator[_Search]:
     # A namespace whose stall has ended is searched too, so that its next stall counts as a new one.
     for namespace_id in sorted(problems.stalled_namespaces() | channels.namespaces_alerted(Kind.STALLED_QUEUES)):
         yield _Search(namespace_id, Kind.STALLED_QUEUES, partial(problems.stalled_queues, namespace_id))
-    for namespace_id in _namespaces_with("DEAD"):
+    for namespace_id in sorted({*_namespaces_with("DEAD"), *stopped.namespace_ids()}):
         yield _Search(namespace_id, Kind.DEAD_LETTERS, partial(problems.dead_letters, namespace_id))
 
 

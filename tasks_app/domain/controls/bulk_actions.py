@@ -25,11 +25,13 @@ from tasks_app.domain.cancels.cancellation import CANCELABLE
 from tasks_app.domain.controls import replays, run_now
 from tasks_app.domain.core.attempts.fallbacks import log_fallback
 from tasks_app.domain.core.reconciliation import Decision
+from tasks_app.domain.core.records import stopped
 from tasks_app.domain.core.submission.submission import Receipt
 from tasks_app.domain.merging.debounced_replays import IS_OUTDATED
 from tasks_app.domain.queries.tree_links import in_batches
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.domain.workflows import trees
+from tasks_app.domain.workflows.inheritance import Edits
 from tasks_app.domain.workflows.trees import Cancellations, Outcome
 from tasks_app.errors import OrbitError, Unauthenticated, Unavailable
 from tasks_app.models import Operation, Task
@@ -178,7 +180,9 @@ class Cancel(Verb):
 class Replay(SelectiveVerb):
     STATES = REPLAYABLE
     # `WAS_UNDONE` matches a replay that was taken back, whose original can be replayed instead.
-    ELIGIBLE = Q(replayed_as=None, dismissed_at=None, superseded_by=None) & ~(replays.WAS_UNDONE | IS_OUTDATED)
+    ELIGIBLE = Q(replayed_as=None, dismissed_at=None, superseded_by=None) & ~(
+        replays.WAS_UNDONE | IS_OUTDATED | stopped.WAS_DISMISSED
+    )
     ORDINARY = replays.IS_ORDINARY
 
     actor: Actor | None
@@ -186,6 +190,7 @@ class Replay(SelectiveVerb):
     key_prefix: str
     priority: int | None = None
     operation: Operation = Operation.TASK_REPLAY
+    skip_changed_calls: bool = False
 
     def apply(self, principal: Principal, batch: Selection, is_over: IsOver) -> Report:
         ((task_id, revision),) = batch.items()
@@ -194,6 +199,7 @@ class Replay(SelectiveVerb):
             task_id,
             key=self.key_prefix + task_id,
             priority=self.priority,
+            edits=Edits(skip_changed_calls=self.skip_changed_calls),
             revision=revision,
             reason=self.reason,
             actor=self.actor,
@@ -207,6 +213,7 @@ class Replay(SelectiveVerb):
             batch,
             key_prefix=self.key_prefix,
             priority=self.priority,
+            skip_changed_calls=self.skip_changed_calls,
             reason=self.reason,
             actor=self.actor,
             operation=self.operation,
@@ -227,9 +234,9 @@ class RunNow(Verb):
 
 @dataclass(frozen=True, slots=True)
 class Dismiss(SelectiveVerb):
-    STATES = frozenset({TaskState.FAILED})
-    ELIGIBLE = Q(attention="DEAD")  # the dead letters
-    ORDINARY = Q(state=TaskState.FAILED, replayed_as=None, sequence_key=None)
+    STATES = frozenset({TaskState.FAILED, TaskState.CANCELED})
+    ELIGIBLE = Q(attention="DEAD") | stopped.IS_STOPPED
+    ORDINARY = Q(state=TaskState.FAILED, replayed_as=None, sequence_key=None) | stopped.IS_STOPPED
 
     actor: Actor
     reason: str

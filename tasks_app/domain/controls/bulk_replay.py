@@ -55,6 +55,7 @@ class ReplayCriteria:
     limit: int = REPLAY_LIMIT_MAX
     priority: int | None = None
     tag: str | None = None
+    skip_changed_calls: bool = False
 
 
 class ReplayedItem(NamedTuple):
@@ -73,7 +74,7 @@ def replay_many(
     sources = _frozen_selection(principal, criteria, key, actor or principal.actor)
     # Callers' keys cannot contain a space, so a replay's key never collides with one of them.
     key_prefix = f"{hashlib.sha256(key.encode()).hexdigest()} "
-    verb = Replay(actor, None, key_prefix, criteria.priority, Operation.TASKS_REPLAY)
+    verb = Replay(actor, None, key_prefix, criteria.priority, Operation.TASKS_REPLAY, criteria.skip_changed_calls)
     # `run` always tries one task, so it gets none if the time is over already. The selection's revisions are None,
     # because the caller has seen none that could be checked.
     report = bulk_actions.run(principal, verb, {} if is_over() else dict.fromkeys(sources), is_over=is_over)
@@ -99,6 +100,8 @@ def _frozen_selection(principal: Principal, criteria: ReplayCriteria, key: str, 
     content = {**asdict(criteria), "states": states}
     if criteria.tag is None:
         del content["tag"]  # Digests from before tags existed lack this member, and must still match.
+    if not criteria.skip_changed_calls:
+        del content["skip_changed_calls"]
     digest = digest_of(_REPLAY_MANY_DIGEST_PREFIX, content)
 
     def run(tx: Tx) -> list[str]:
@@ -117,6 +120,8 @@ def _frozen_selection(principal: Principal, criteria: ReplayCriteria, key: str, 
         data = {"selected": len(selection), "states": states, "handler": criteria.handler, "limit": criteria.limit}
         if criteria.tag is not None:
             data["tag"] = criteria.tag
+        if criteria.skip_changed_calls:
+            data["changed_calls_skipped"] = True
         audit.write(tx, actor, operation, "queue", criteria.queue_id, namespace_id=namespace_id, data=data)
         crash_points.point("replay_many.before_commit")
         return selection

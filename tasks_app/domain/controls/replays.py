@@ -15,7 +15,7 @@ from typing import Any, Final
 from django.db.models import Exists, OuterRef, Q
 
 from tasks_app import errors
-from tasks_app.contract.limits import NO_SUCH_TASK, decode_tags
+from tasks_app.contract.limits import NO_SUCH_TASK, SKIPPING_NEEDS_STEPS, decode_tags
 from tasks_app.contract.task_fields import stored_options
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import (
@@ -29,6 +29,7 @@ from tasks_app.domain.cancels.cancellation import add_cancel
 from tasks_app.domain.core.attempts import history
 from tasks_app.domain.core.ledger import restored, watches
 from tasks_app.domain.core.ledger.transitions import Ledger
+from tasks_app.domain.core.records import stopped
 from tasks_app.domain.core.records.origins import origin_of
 from tasks_app.domain.core.records.rows import TaskRow, lock, require_revision, require_visible, wrong_state
 from tasks_app.domain.core.submission.duplicates import find_receipt
@@ -51,7 +52,7 @@ from tasks_app.errors import OrbitError
 from tasks_app.limits import (
     RETRY_ATTEMPTS_MAX,
 )
-from tasks_app.models import Attempt, Child, Operation, Step, Task, Wait
+from tasks_app.models import Attempt, Child, Operation, Step, StoppedWorkflow, Task, Wait
 from tasks_app.rules.retries import NEVER, RetryPolicy, mode_of
 from tasks_app.rules.submission_request import CONTINUE, SubmitRequest, priority_range, unique_key_after_edit
 from tasks_app.states import FINAL_STATES, NOT_STARTED, REPLAYABLE, Action, EventType, RetryMode, Steps, TaskState
@@ -104,6 +105,8 @@ def replay(
     """
     if edits.signal is not None and not steps:
         raise errors.InvalidArgument.field("signal", "cannot be corrected in a replay that discards all steps")
+    if edits.skip_changed_calls and not steps:
+        raise errors.InvalidArgument.field("skip_changed_calls", SKIPPING_NEEDS_STEPS)
     digest = _replay_digest(source_id, priority, delay_ms, edits, keeps_steps=steps)
     author = actor or principal.actor
     audit_data = edits.for_audit()
@@ -132,7 +135,7 @@ def replay(
     def inherit(tx: Tx, task: TaskView) -> None:
         debounce_group.add(tx, task.task_id)
         if steps:
-            is_corrected = source.is_corrected or edits != NO_EDITS or has_entered_result(source_id)
+            is_corrected = source.is_corrected or edits.corrects_input or has_entered_result(source_id)
             _link_to_first_tasks(tx, {task.task_id: _continuation(source, is_corrected=is_corrected)})
         if steps_status != Steps.NONE:
             copy_to_replay(tx, source_id, task.task_id, steps_status, edits, author)
@@ -167,6 +170,7 @@ def replay_together(
     *,
     key_prefix: str,
     priority: int | None,
+    skip_changed_calls: bool,
     reason: str | None,
     actor: Actor | None,
     operation: Operation,
@@ -180,11 +184,13 @@ def replay_together(
     sources = {source.task_id: source for source in found if source.namespace_id == principal.namespace_id}
     if len(sources) < len(revisions) or any_has_records(list(sources)):
         return {}
+    # These tasks have no calls to skip, but a repeat of the request goes to `replay` and must have the same digest.
+    edits = Edits(skip_changed_calls=skip_changed_calls)
     submissions = []
     for source_id in revisions:
         source = sources[source_id]
         request = _replay_request(principal, source, priority, delay_ms=None, payload=None, added_attempts=0)
-        digest = _replay_digest(source_id, priority, None, NO_EDITS, keeps_steps=True)
+        digest = _replay_digest(source_id, priority, None, edits, keeps_steps=True)
         submissions.append(_submission(source, request, key_prefix + source_id, digest, actor, reason, operation))
 
     def sources_of(new_tasks: Sequence[NewTask]) -> dict[str, Task]:
@@ -268,6 +274,8 @@ def _replay_digest(
         content["steps"] = False
     if edits != NO_EDITS:
         content["edits"] = asdict(edits)
+        if not edits.skip_changed_calls:
+            del content["edits"]["skip_changed_calls"]  # The digests of release 2.0.0 lack this member.
     return digest_of(_REPLAY_DIGEST_PREFIX, content)
 
 
@@ -368,6 +376,8 @@ def _mark_replayed(
 ) -> None:
     data = {"replayed_as": replay_id}
     ledger.note(row, event=EventType.REPLAYED, data=data, changes=data)
+    if stopped.may_apply(row.state, row.steps):
+        ledger.also(*stopped.forget_statement(ledger.tx, row.task_id))
     # `note` has already raised the row's revision, and the audit entry needs the one before.
     ledger.write_audit(actor, "task.replayed", row, revision=row.revision - 1, reason=reason, data=data | audit_data)
 
@@ -415,10 +425,13 @@ def undo(principal: Principal, source_id: str, *, actor: Actor) -> None:
         debounced_replays.give_back(debounce_groups, source_id)
         ledger = Ledger(tx)
         add_cancel(ledger, new, reason="the replay was undone", actor=actor)
+        ledger.note_undone(new)  # It has only inherited its steps. The original needs attention again.
         ledger.flush()
         # The cancel must not trigger `on_failure`, which has already been told of the original's failure.
         watches.forget_failure(new.task_id)
         ledger.note(source, event=EventType.REPLAYED, data={"replayed_as": None}, changes={"replayed_as": None})
+        if stopped.may_apply(source.state, source.steps):
+            ledger.also(*stopped.record_statement(tx, [source_id]))
         data = {"replayed_as": new.task_id}
         ledger.write_audit(actor, "task.replay_undone", source, revision=source.revision - 1, data=data)
         ledger.flush()
@@ -431,20 +444,29 @@ def dismiss(principal: Principal, task_id: str, *, revision: int, reason: str, a
 
 
 def dismiss_together(principal: Principal, revisions: Mapping[str, int], *, reason: str, actor: Actor) -> None:
-    """Takes FAILED tasks out of the dead letters. If one is refused, it raises and dismisses none."""
+    """Dismisses dead letters and stopped workflows. If one is refused, it raises and dismisses none."""
 
     def run(tx: Tx) -> None:
         locked = lock(tx, revisions)
-        undismissed = set(with_ids(Task, list(locked)).filter(dismissed_at=None).values_list("task_id", flat=True))
+        canceled_ids = [task_id for task_id, row in locked.items() if stopped.may_apply(row.state, row.steps)]
+        stopped_rows = dict(with_ids(StoppedWorkflow, canceled_ids).values_list("task_id", "dismissed_at"))
+        dismissed_at = dict(with_ids(Task, list(locked)).values_list("task_id", "dismissed_at")) | stopped_rows
+        undismissed = {task_id for task_id, at in dismissed_at.items() if at is None}
         ledger = Ledger(tx)
         for task_id, revision in revisions.items():
             row = require_visible(principal, locked.get(task_id))
-            _require_dismissible(row)
+            _require_dismissible(row, is_stopped=task_id in stopped_rows)
             if task_id not in undismissed:
                 continue
             require_revision(row, revision)
-            ledger.note(row, event=EventType.DISMISSED, data={"reason": reason}, changes={"dismissed_at": tx.now_us})
-            ledger.sequences.note_dismissed(row)
+            ledger.note(row, event=EventType.DISMISSED, data={"reason": reason})
+            if task_id in stopped_rows:
+                ledger.also(
+                    "UPDATE orbit_stopped_workflow SET dismissed_at = %s WHERE task_id = %s", [tx.now_us, task_id]
+                )
+            else:
+                ledger.note(row, changes={"dismissed_at": tx.now_us})
+                ledger.sequences.note_dismissed(row)
             ledger.write_audit(actor, "task.dismiss", row, revision=revision, reason=reason)
         if undismissed:
             ledger.flush()
@@ -452,9 +474,9 @@ def dismiss_together(principal: Principal, revisions: Mapping[str, int], *, reas
     run_idempotent_transaction(run)
 
 
-def _require_dismissible(row: TaskRow) -> None:
-    if row.state is not TaskState.FAILED:
-        message = f"only a FAILED task can be dismissed; this one is {row.state.value}"
+def _require_dismissible(row: TaskRow, *, is_stopped: bool) -> None:
+    if row.state is not TaskState.FAILED and not is_stopped:
+        message = f"only a FAILED task or a stopped workflow can be dismissed; this one is {row.state.value}"
         raise wrong_state(row, "must be FAILED", message)
     if row.replayed_as is not None:
         message = "the task was replayed, so it is no longer a dead letter"

@@ -1,13 +1,14 @@
 """Turns a filter of tasks into SQL conditions on the task `t`, and chooses the indexes that can serve them."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 from tasks_app import ids
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import reading
+from tasks_app.domain.core.records.stopped import IS_STOPPED_SQL
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import Handler, ResourceKey
 from tasks_app.states import TaskState
@@ -28,6 +29,7 @@ class TaskFilter:
     fairness_key: str | None = None
     tag: str | None = None
     in_sequence: str | None = None  # only for `task_lists.page`, which then has the order of the sequence
+    stopped: bool | None = None
 
 
 class IndexRange(NamedTuple):
@@ -71,6 +73,10 @@ def conditions_of(principal: Principal, wanted: TaskFilter) -> Conditions | None
     conditions = Conditions(_ordered_range(namespace_id, wanted))
     if wanted.dead is False:
         conditions.checked_per_task.append(("(t.attention IS NULL OR t.attention <> 'DEAD')", []))
+    if wanted.stopped is not None:
+        conditions.checked_per_task.append((IS_STOPPED_SQL if wanted.stopped else f"NOT {IS_STOPPED_SQL}", []))
+    if wanted.stopped and not wanted.states:  # The index of states then narrows the search.
+        wanted = replace(wanted, states=[TaskState.CANCELED])
 
     in_queue_and_state = _queue_and_state_conditions(principal, wanted)
     if in_queue_and_state:

@@ -15,6 +15,7 @@ from django.db.models import F, Min, Model, Q, QuerySet
 from tasks_app.databases.backend import backend_of
 from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import DATABASE, Tx, database_now_us, reading
+from tasks_app.domain.core.records import stopped
 from tasks_app.domain.core.records.wake_index import due_by_application
 from tasks_app.domain.reports import statistics
 from tasks_app.domain.reports.statistics import starving_priorities
@@ -107,6 +108,21 @@ def count_needing_attention(kind: str, tenants: Tenants = None) -> AttentionSumm
 
 unknown_tasks = partial(tasks_needing_attention, "UNKNOWN")
 dead_letters = partial(tasks_needing_attention, "DEAD")
+
+
+def stopped_workflows(tenants: Tenants = None) -> AttentionSummary:
+    """The times are approximate, because they come from the tasks that were counted."""
+    namespaces = filter_by_tenants(Namespace.objects.filter(pk__in=stopped.namespace_ids()), "application_id", tenants)
+    count_by_application: Counter[str] = Counter()
+    times: list[int] = []
+    for namespace_id, application in namespaces.values_list("namespace_id", "application__name"):
+        ended = stopped.of_namespace(namespace_id).order_by().values_list("finished_at", flat=True)[: COUNTED_MAX + 1]
+        count_by_application += Counter({application: len(ended)})
+        times += map(from_datetime, ended)
+    names = tuple(name for name, _count in count_by_application.most_common())
+    return AttentionSummary(
+        min(len(times), COUNTED_MAX + 1), min(times, default=None), names, sorted(times)[-AGED_MAX:]
+    )
 
 
 def full_queues(tenants: Tenants = None) -> AttentionSummary:

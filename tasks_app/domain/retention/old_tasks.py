@@ -20,6 +20,7 @@ from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain import audit
 from tasks_app.domain.audit import SYSTEM
+from tasks_app.domain.core.records import stopped
 from tasks_app.domain.queries.tree_links import Ancestor, ancestors_of, chains, in_batches, tasks_below
 from tasks_app.domain.retention import kind
 from tasks_app.domain.retention.kind import US_PER_DAY, Found, assumed_now, delete_statement
@@ -42,10 +43,11 @@ class _OldTask(NamedTuple):
     task_id: str
     finished_at: int | None
     attempts: int
-    attention: str | None  # Among ended tasks, only dead letters have it.
+    attention: str | None  # Among ended tasks, only dead letters and stopped workflows have it.
     sequence_key: str | None
     replayed_as: str | None
     steps: int
+    state: str
 
 
 def dead_letters_days() -> int:
@@ -56,9 +58,11 @@ def find_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Found:
     """Reads up to `size` tasks that come after the ID `after`, and returns those that can be deleted."""
     # The time comes from `cutoff` instead of the clock, because `is_behind` asks what was overdue a day ago.
     now_us = assumed_now(cutoff, settings.ORBIT.retain_tasks_days)
-    columns = "finished_at, attempts, attention, sequence_key, replayed_as, steps"
+    columns = "finished_at, attempts, attention, sequence_key, replayed_as, steps, state"
     rows, continue_after = kind.oldest_rows(tx, "orbit_task", "task_id", columns, after, cutoff, size)
     tasks = [_OldTask(*row) for row in rows]
+    stopped_ids = stopped.among([task.task_id for task in tasks if stopped.may_apply(task.state, task.steps)])
+    tasks = [task._replace(attention=stopped.ATTENTION) if task.task_id in stopped_ids else task for task in tasks]
 
     needed = _with_existing_replay(tasks) | _halting_a_sequence(tasks)
     expired = [task for task in tasks if _has_expired(task, now_us) and task.task_id not in needed]
@@ -78,7 +82,8 @@ def _has_expired(task: _OldTask, now_us: int) -> bool:
 
 def _with_live_descendants(tx: Tx, tasks: Sequence[_OldTask], now_us: int) -> set[str]:
     """Returns the tops of live trees. A task without attempts has no children."""
-    is_live = "t.finished_at IS NULL OR t.finished_at >= %s OR (t.attention IS NOT NULL AND t.finished_at >= %s)"
+    needs_attention = f"t.attention IS NOT NULL OR (t.state = 'CANCELED' AND {stopped.IS_STOPPED_SQL})"
+    is_live = f"t.finished_at IS NULL OR t.finished_at >= %s OR (({needs_attention}) AND t.finished_at >= %s)"
     cutoffs = [now_us - days * US_PER_DAY for days in (settings.ORBIT.retain_tasks_days, dead_letters_days())]
     return tops_of_live_trees(tx, [task.task_id for task in tasks if task.attempts], is_live, cutoffs)
 
@@ -155,14 +160,16 @@ def find_overdue_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Found:
 
 
 def delete_tasks(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
-    """Deletes those of the tasks that nobody has locked, and returns their number. Dead letters are audited."""
+    """Deletes those of the tasks that nobody has locked, and returns their number. Unattended ones are audited."""
     unlocked = with_ids(Task, task_ids).select_for_update(skip_locked=True).filter(finished_at__lt=cutoff)
     rows = unlocked.order_by("pk").values_list("namespace_id", "attention", *ExpiredTask._fields, named=True)
     tasks = detach(tx, [ExpiredTask(*columns) for _, _, *columns in rows])
     if not tasks:
         return 0
     deleted_ids = {task.task_id for task in tasks}
-    dead_letters = Counter(row.namespace_id for row in rows if row.attention is not None and row.task_id in deleted_ids)
+    stopped_ids = stopped.among([task.task_id for task in tasks if task.state == TaskState.CANCELED])
+    unattended = [row for row in rows if row.attention is not None or row.task_id in stopped_ids]
+    dead_letters = Counter(row.namespace_id for row in unattended if row.task_id in deleted_ids)
     for namespace_id, count in dead_letters.items():
         data = {"tasks": count, "days": dead_letters_days()}
         audit.write(tx, SYSTEM, "dead_letters.prune", "namespace", namespace_id, namespace_id=namespace_id, data=data)
@@ -176,6 +183,8 @@ def delete_locked_tasks(tx: Tx, tasks: Sequence[ExpiredTask], *, run_first: Sequ
     statements = list(run_first)
     if tagged_ids:
         statements.append(delete_statement("orbit_task_tag", "task_id", tagged_ids))
+    if canceled_ids := [task.task_id for task in tasks if task.state == TaskState.CANCELED]:
+        statements.append(delete_statement("orbit_stopped_workflow", "task_id", canceled_ids))
     for table in ("orbit_attempt", "orbit_step", "orbit_wait", "orbit_inquiry", "orbit_descendant", "orbit_ending"):
         statements.append(delete_statement(table, "task_id", task_ids))
     statements.append(delete_statement("orbit_child", "child_id", task_ids))

@@ -17,6 +17,7 @@ from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, database_now_us, run_transaction
 from tasks_app.domain.controls.replays import was_undone
 from tasks_app.domain.core.ledger.watches import awaits_on_settled
+from tasks_app.domain.core.records import stopped
 from tasks_app.domain.retention.pacing import ROWS_MAX
 from tasks_app.domain.workflows.step_records import conceal, has_deferred_result, outline
 from tasks_app.domain.workflows.steps import result_bytes
@@ -91,7 +92,7 @@ def _may_run(task: Task | None) -> bool:
         return False
     if task.state not in FINAL_STATES:
         return True
-    is_given_up = task.dismissed_at or task.superseded_by or was_undone(task)
+    is_given_up = task.dismissed_at or task.superseded_by or was_undone(task) or stopped.was_dismissed(task)
     return not is_given_up
 
 

@@ -45,6 +45,7 @@ LATE: Final = "late_applications"  # the applications whose time-based changes a
 ATTENTION_KINDS: dict[str, Callable[[], AttentionSummary]] = {
     "unknown_tasks": attention.unknown_tasks,
     "dead_letters": attention.dead_letters,
+    "stopped_workflows": attention.stopped_workflows,
     "halted_sequences": halts.halted_sequences,
     "halted_sequence_tasks": halts.waiting_tasks,
     "full_queues": attention.full_queues,

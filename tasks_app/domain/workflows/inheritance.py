@@ -50,11 +50,18 @@ class Edits:
 
     `rerun_repeatable` discards the results of repeatable steps. With `signal`, it applies only to the steps that were
     recorded after that signal, because the others cannot depend on it.
+
+    `skip_changed_calls` discards only the records of the calls between steps, as every correction does too.
     """
 
     payload: str | None = None
     signal: SignalCorrection | None = None
     rerun_repeatable: bool = False
+    skip_changed_calls: bool = False
+
+    @property
+    def corrects_input(self) -> bool:
+        return self.payload is not None or self.signal is not None or self.rerun_repeatable
 
     def for_audit(self) -> dict[str, Any]:
         """The edits' content is left out, because reading the audit log does not need `read_payload`."""
@@ -65,6 +72,8 @@ class Edits:
             described["signal_removed" if self.signal.payload is None else "signal_replaced"] = self.signal.name
         if self.rerun_repeatable:
             described["steps_discarded"] = "repeatable"
+        if self.skip_changed_calls:
+            described["changed_calls_skipped"] = True
         return described
 
 
@@ -103,7 +112,7 @@ class Records:
                     discarded.append(wait.last)
         # A task records each child that it submits from a *branch*, one of its own threads or asyncio tasks, and a
         # later attempt must submit those again. Edited input may lead to other children.
-        if edits != NO_EDITS:
+        if edits.corrects_input:
             discarded += [step for step in self.all if step_records.is_branch_child(step.name)]
         # Without their records, the calls of other tasks match by their keys alone, whatever their arguments now are.
         if edits != NO_EDITS or any(step.state == StepState.DONE and step.decided_by for step in self.all):

@@ -243,7 +243,8 @@ def of_task(principal: Principal, task_id: str, after: int | None = None) -> tup
         steps = [step for step in _concealed(records) if start.after < step.number <= page.last_number]
     else:
         steps = list(following.filter(number__lte=page.last_number))
-    return steps, page.last_number if page.has_more else None
+    shown = [step for step in steps if not step_records.is_call_record(step.name)]
+    return shown, page.last_number if page.has_more else None
 
 
 def _concealed(records: QuerySet[Step]) -> list[Step]:

@@ -115,7 +115,7 @@ def _record_in(tx: Tx, items: Sequence[StepItem], *, wait: bool) -> list[Result]
             # The answer reports a cancel too, because the message `cancel` may reach the worker after its next step has
             # begun.
             results.append(Result(item.ref.attempt_id, answer, cancel_requested=row.cancel_requested_at is not None))
-        if answer is Answer.RECORDED:
+        if answer is Answer.RECORDED and not step_records.is_call_record(item.name):
             event = EventType(f"STEP_{item.event.value}")
             ledger.note(row, event=event, data={"attempt": row.attempts, "step": item.name})
     for task_id, changes in write(ledger, by_task.values()).items():
@@ -150,6 +150,7 @@ class _Step:
     reconcile_after_ms: int | None = None
     reconcile_call: str | None = None
     wait_kind: str | None = None  # for the record of a wait, whose result is its deadline: a sleep or a signal
+    is_atomic: bool | None = None
 
 
 _COLUMNS = tuple(_Step.__annotations__)
@@ -182,6 +183,7 @@ class TaskSteps:
         step = self.put(item.name, after, result, is_paged=item.reads_pages)
         step.reconcile_after_ms, step.reconcile_call = item.reconcile_after_ms, item.reconcile_call
         step.wait_kind = item.wait_kind or wait_kind_of_old_worker(result)
+        step.is_atomic = item.is_atomic or None
         return Answer.RECORDED
 
     def may_repeat_lost_step(self, item: StepItem) -> bool:

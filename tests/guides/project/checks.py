@@ -40,7 +40,7 @@ from reader import (
     worker_lines,
 )
 from shop import tasks, views
-from shop.models import Account, Export, Order
+from shop.models import Account, Export, Order, Withdrawal
 
 from orbit_sdk import Fail, FailedPrecondition, StartRate, SubmitTask, Unknown
 from orbit_sdk.contrib.django.worker.execution import handler_for
@@ -113,6 +113,38 @@ def atomic_tasks(page):
     ended(tasks.credit.enqueue(account, 500))
     ended(tasks.close_account.enqueue(account))
     equal(worker_lines("receipt for") + worker_lines("paid out"), f"receipt for {account}\npaid out 500\n")
+    unpaid = Account.objects.create(balance=tasks.CENTS_OF_CANCELED_CLOSING)
+    closing = ended(tasks.close_account.enqueue(unpaid.pk), "CANCELED")
+    unpaid.refresh_from_db()
+    equal((unpaid.balance, [task.task_id for task in orbit.list_tasks(stopped=True)]), (0, [closing.task_id]))
+    orbit.dismiss_task(closing.task_id, closing.revision, "Paid by hand")
+    check_withdrawal(replays_first=False, balance=500, payments=0)
+    check_withdrawal(replays_first=True, balance=0, payments=1)
+
+
+def check_withdrawal(*, replays_first, balance, payments):
+    """Cancels a withdrawal during its debit, and replays it before or after the refund has run."""
+    debit = tasks.debit
+
+    def debit_and_cancel(pk):
+        debit(pk)
+        running = memory.get_task(result.id)
+        memory.cancel_task(running.task_id, running.revision)
+        if replays_first:  # This keeps the refund from starting.
+            memory.pause_queue("default")
+
+    with as_in_a_test_case(), orbit_in_memory() as memory, patch.object(tasks, "bank") as bank:
+        account = Account.objects.create(balance=500)
+        result = tasks.withdraw.enqueue(Withdrawal.objects.create(account=account, cents=500).pk)
+        with patch.object(tasks, "debit", debit_and_cancel):
+            memory.run_pending()
+        equal((memory.get_task(result.id).state, list(memory.list_tasks(stopped=True))), ("CANCELED", []))
+        memory.replay_task("again", memory.get_task(result.id).task_id, priority=9)
+        memory.resume_queue("default")
+        memory.run_pending()
+        account.refresh_from_db()
+        equal([task.state for task in memory.list_tasks(handler="shop.tasks.refund")], ["SUCCEEDED"])
+        equal((account.balance, bank.pay.call_count), (balance, payments))
 
 
 def cancel_and_replay(page):
@@ -127,6 +159,9 @@ def cancel_and_replay(page):
     equal(page.command("--dry-run"), "1 task would be canceled\n")
     page.command("Wrong audience", "--yes")
     ended(newsletter, "CANCELED")
+
+    contains(page.command("dismiss-stopped"), "0 dismissed")
+    assert "close_account" not in page.command("list --stopped")
 
     letter = ended(tasks.bounce.enqueue(), "FAILED").task_id
     contains(page.command("dlq list"), letter)

@@ -189,12 +189,14 @@ class Worker:
             attempt.context._cancel(reason)
         attempt.report = execute(self._handler_of(attempt.offer["task"]), attempt.context, with_traceback=False)
 
-    def _record_step(self, attempt, name, event, result, wait=None):
+    def _record_step(self, attempt, name, event, result, wait=None, *, is_atomic=False):
         members = f',"name":{json.dumps(name)},"event":"{event}"'
         if event == "DONE" and result is not None:
             members += f',"result":{result}'
         if wait is not None:
             members += f',"wait":"{wait}"'
+        if is_atomic:
+            members += ',"atomic":true'
         answer = self._send("step", attempt.item(members))
         recorded = Future()
         if answer["status"] == "LOST":

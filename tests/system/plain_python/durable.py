@@ -215,9 +215,9 @@ class Worker:
     def steps_of_attempt(self, task, recorded, report, **options):
         """Stands in for `Steps`, to give the attempt a worker that can drain or crash."""
 
-        def report_unless_dead(name, event, *rest):
+        def report_unless_dead(name, event, *rest, **flags):
             self.moment(f"before {name!r} is recorded as {event}")
-            committed = report(name, event, *rest)
+            committed = report(name, event, *rest, **flags)
             if event == "DONE":
                 self.unrecorded.pop(name, None)
             self.moment(f"after {name!r} is recorded as {event}")

@@ -366,6 +366,7 @@ def test_every_model_of_orbit_has_a_page():
     not_shown |= {"SchedulePosition"}  # only orders the changes that come from an outbox
     not_shown |= {"CountPart"}  # included in the counts of queues and applications
     not_shown |= {"Ending", "FailureWatch"}  # what workers have yet to follow up
+    not_shown |= {"StoppedWorkflow"}  # a filter of the task list
     not_shown |= {"CancelRemainder"}  # where the cancel of a large tree continues
     not_shown |= {"AlertChannel"}  # which alerts were sent
     not_shown |= {"AuditPosition", "FeedPruning", "RetentionProgress", "ShortHistory"}  # the progress of retention

@@ -50,8 +50,8 @@ def listing(client: Client, target: Task, tab: str, **query: Any) -> dict[str, A
 def sdk_steps(offer: Any, *, woken_at: datetime | None = None) -> Steps:
     """The SDK's own recorder, so that these tests fail if it changes the form of its records."""
 
-    def report(name: str, event: str, result: str | None, wait: str | None = None) -> Future[None]:
-        step(offer, name, StepEvent(event), result, wait_kind=wait)
+    def report(name: str, event: str, result: str | None, wait: str | None = None, **flags: bool) -> Future[None]:
+        step(offer, name, StepEvent(event), result, wait_kind=wait, **flags)
         recorded: Future[None] = Future()
         recorded.set_result(None)
         return recorded

@@ -10,7 +10,7 @@ lazy from rich.progress import Progress
 from orbit_sdk.cli.commands.submitting import BATCH_HEADERS, batch_exit_code, batch_row
 from orbit_sdk.cli.commands.tasks import LIST_HEADERS, summary_row
 from orbit_sdk.cli.invocation import invocation
-from orbit_sdk.cli.options import Cursor, Limit, NewPriority, Queue, TagFilter, one_tag
+from orbit_sdk.cli.options import Cursor, Limit, NewPriority, Queue, SkipChangedCalls, TagFilter, one_tag
 from orbit_sdk.models.batches import BatchItemResult
 from orbit_sdk.states import BatchStatus, TaskState
 
@@ -42,6 +42,7 @@ def replay(
         list[TaskState] | None, Option(case_sensitive=False, help="States to replay (default: FAILED).")
     ] = None,
     priority: NewPriority = None,
+    skip_changed_calls: SkipChangedCalls = False,
     key: Annotated[
         str | None, Option(help="Idempotency key; the same key selects the same tasks. Needs --limit.")
     ] = None,
@@ -55,6 +56,7 @@ def replay(
     if all_ and key is not None:
         raise BadParameter("--key requires --limit and cannot be used with --all")
     options: dict[str, Any] = {"states": state or None, "handler": handler, "tag": one_tag(tag), "priority": priority}
+    options["skip_changed_calls"] = skip_changed_calls
     if limit is None:
         items, data = _replay_all(queue, options)
     else:

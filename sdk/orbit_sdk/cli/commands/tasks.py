@@ -21,6 +21,7 @@ from orbit_sdk.cli.options import (
     Queue,
     Reason,
     Revision,
+    SkipChangedCalls,
     TagFilter,
     checked_wait,
     normalized_id,
@@ -165,6 +166,7 @@ def list_(
     priority: int | None = None,
     fairness_key: FairnessKeyFilter = None,
     tag: TagFilter = None,
+    stopped: Annotated[bool, Option("--stopped", help="List only workflows that a cancel has left half done.")] = False,
     limit: Limit = 50,
     cursor: Cursor = None,
 ) -> None:
@@ -176,6 +178,7 @@ def list_(
         priority=priority,
         fairness_key=fairness_key,
         tag=one_tag(tag),
+        stopped=stopped or None,
         page_size=limit,
         cursor=cursor,
     )
@@ -387,15 +390,32 @@ def replay(
     key: Key,
     priority: NewPriority = None,
     no_steps: Annotated[bool, Option("--no-steps", help="Do not keep completed steps: run them again.")] = False,
+    skip_changed_calls: SkipChangedCalls = False,
 ) -> None:
     """Resubmit a failed, expired or canceled task as a new task."""
-    accepted = invocation.client.replay_task(key, task_id, priority=priority, steps=not no_steps)
+    accepted = invocation.client.replay_task(
+        key, task_id, priority=priority, steps=not no_steps, skip_changed_calls=skip_changed_calls
+    )
     invocation.show(f"{task_id} replayed as {accepted.task_id}")
 
 
 @app.command()
 def dismiss(task_id: TaskId, reason: Reason, revision: Revision = None) -> None:
-    """Remove a failed task from the dead letters."""
+    """Dismiss a dead letter or a stopped workflow."""
     expected_revision = revision or invocation.client.get_task(task_id).revision
     task = invocation.client.dismiss_task(task_id, expected_revision, reason)
     invocation.show(f"{task.task_id} dismissed")
+
+
+@app.command("dismiss-stopped")
+def dismiss_stopped(
+    reason: Reason,
+    queue: Queue = None,
+    handler: Annotated[str | None, Option(help="Filter by the task's name, without @VERSION.")] = None,
+    tag: TagFilter = None,
+) -> None:
+    """Dismiss all stopped workflows that match, as after a bulk cancel. `task list --stopped` shows them."""
+    tasks = list(invocation.client.list_tasks(queue=queue, handler=handler, tag=one_tag(tag), stopped=True))
+    for task in tasks:
+        invocation.client.dismiss_task(task.task_id, task.revision, reason)
+    invocation.show(f"{len(tasks)} dismissed", data={"dismissed": [task.task_id for task in tasks]})

@@ -86,6 +86,7 @@ class TaskMethods(BlockingBase):
         created_to: datetime | None = None,
         in_sequence: str | None = None,
         dead: bool | None = None,
+        stopped: bool | None = None,
         parent_task_id: str | None = None,
         results: bool | None = None,
         page_size: int | None = None,
@@ -96,6 +97,7 @@ class TaskMethods(BlockingBase):
         `dead` selects dead letters: FAILED tasks that were neither replayed nor dismissed. With `parent_task_id`,
         `results=True` adds each child's result to its `raw`. `cursor` resumes after an earlier page.
         `in_sequence` is a sequence key, and selects its head and its waiting tasks, in their order.
+        `stopped` selects the workflows that a cancel has left half done, until they are replayed or dismissed.
         """
         query = query_of(
             queue_id=None if queue is None else self.credentials.queue_id(queue),
@@ -109,6 +111,7 @@ class TaskMethods(BlockingBase):
             created_to=created_to,
             in_sequence=in_sequence,
             dead=dead,
+            stopped=stopped,
             parent_task_id=parent_task_id,
             results=results,
         )
@@ -283,13 +286,22 @@ class TaskMethods(BlockingBase):
         return self.call(_task_action(task_id, ":dismiss", revision=revision, reason=reason))
 
     def replay_task(
-        self, key: str, task_id: str, *, priority: int | None = None, delay_ms: int | None = None, steps: bool = True
+        self,
+        key: str,
+        task_id: str,
+        *,
+        priority: int | None = None,
+        delay_ms: int | None = None,
+        steps: bool = True,
+        skip_changed_calls: bool = False,
     ) -> Accepted:
         """Resubmit a FAILED, EXPIRED or CANCELED task as a new task.
 
-        The priority is kept unless you pass one. With `steps=False`, completed steps also run again.
+        The priority is kept unless you pass one. With `steps=False`, completed steps also run again. With
+        `skip_changed_calls=True`, a workflow's call with other arguments counts as the earlier one in its place.
         """
-        document = without_none({"priority": priority, "delay_ms": delay_ms, "steps": None if steps else False})
+        options = {"steps": None if steps else False, "skip_changed_calls": skip_changed_calls or None}
+        document = without_none({"priority": priority, "delay_ms": delay_ms, **options})
         verify = accepted(key, replayed_from=task_id)
         return self.call(post(task_path(task_id, ":replay"), document, verify, OK_OR_CREATED, key=key))
 
@@ -304,6 +316,7 @@ class TaskMethods(BlockingBase):
         handler: str | None = None,
         tag: str | None = None,
         priority: int | None = None,
+        skip_changed_calls: bool = False,
     ) -> BatchResult:
         """Replay up to `limit` (1 to 500) tasks of a queue, oldest first. The same key always covers the same tasks."""
         if not limits.REPLAY_LIMIT_MIN <= limit <= limits.REPLAY_LIMIT_MAX:
@@ -311,6 +324,7 @@ class TaskMethods(BlockingBase):
         queue_id = self.credentials.queue_id(queue)
         document = {"queue_id": queue_id, "states": states, "handler": handler, "limit": limit, "priority": priority}
         document["tag"] = _one_tag(tag)
+        document["skip_changed_calls"] = skip_changed_calls or None
         verify = partial(read_batch, queue_ids=[queue_id] * limit, replay=True)
         return self.call(post("/v1/tasks:replay", without_none(document), verify, key=key))
 

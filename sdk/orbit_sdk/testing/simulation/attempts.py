@@ -67,6 +67,7 @@ class LocalAttempt:
         self.steps = dict(steps)
         self.open_step: str | None = None
         self.step_reconcile: str | None = None
+        self.has_lasting_step = False  # It has completed a once-only or atomic step.
         task = OfferedTask(decode(encode(offer), numbers=numbers))
         self.context = Context(
             # The last digits of an attempt's ID decide the jitter of its retry. These digits give no jitter.
@@ -101,12 +102,15 @@ class LocalAttempt:
             self._coroutine.cancel()  # A test has asked the attempt to stop in advance. A worker would do this too.
         return await execute_coroutine(self._handler, self.context, with_traceback=True)
 
-    def _record(self, name: str, event: str, result: str | None, wait: str | None = None) -> Future[None]:
+    def _record(
+        self, name: str, event: str, result: str | None, wait: str | None = None, *, is_atomic: bool = False
+    ) -> Future[None]:
         """Record a step's event as a server would.
 
         For DONE, `result` is the step's result. For BEGUN, it declares the step's reconcile function.
         """
         self._crash_if(event == "DONE" and self._crash_at == (name, "report"))
+        self.has_lasting_step |= event == "DONE" and (is_atomic or name == self.open_step)
         if event == "BEGUN":
             self.open_step = name
             self.step_reconcile = result

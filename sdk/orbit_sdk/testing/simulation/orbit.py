@@ -41,6 +41,7 @@ from orbit_sdk.testing.simulation.ordering import halts, in_order
 from orbit_sdk.testing.simulation.outbox import OutboxRows
 from orbit_sdk.testing.simulation.plans import ScheduleClock, StoredPlans
 from orbit_sdk.testing.simulation.queue_keys import check_key_limits, list_keys, set_key
+from orbit_sdk.testing.simulation.replays import without_calls
 from orbit_sdk.testing.simulation.rows import QueueRow, TaskRow, as_json
 from orbit_sdk.testing.simulation.selections import UnknownTasks, run_matching_now, run_now
 from orbit_sdk.testing.simulation.store import Store
@@ -179,6 +180,7 @@ class SimulatedOrbit(PollingClient):
         with self.store.lock:
             task.steps |= attempt.steps  # Signals are stored as steps, and some may have come meanwhile.
             task.open_step, task.step_reconcile = attempt.open_step, attempt.step_reconcile
+            task.has_lasting_step |= attempt.has_lasting_step
             task.has_reconcile = handler.reconciler is not None and not handler.reconciler.atomic
             if attempt.progress:
                 percent, message = attempt.progress[-1]
@@ -456,6 +458,9 @@ class _MemoryTransport:
         dead = "true" if self._store.is_dead(task) else "false"
         if query.get("dead") not in (None, dead):
             return False
+        stopped = "true" if self._store.is_stopped(task) else "false"
+        if query.get("stopped") not in (None, stopped):
+            return False
         # Instants compare as text, and "9" sorts after all of them.
         created_at: str = task_json["created_at"]
         return query.get("created_from", "") <= created_at < query.get("created_to", "9")
@@ -499,7 +504,8 @@ def _queue(queue: QueueRow) -> Json:
 
 
 def _steps(task: TaskRow) -> Json:
-    results = dict.fromkeys(task.steps) if task.sensitive else task.steps
+    recorded = without_calls(task.steps)
+    results = dict.fromkeys(recorded) if task.sensitive else recorded
     steps = [{"name": name, "state": "DONE", "result": result} for name, result in results.items()]
     if task.open_step is not None:
         steps.append({"name": task.open_step, "state": "OPEN"})

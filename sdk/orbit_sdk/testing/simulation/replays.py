@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 from orbit_sdk.contract import gathers
+from orbit_sdk.contract.limits import CALLS_PREFIX
 from orbit_sdk.encoding.jsoncodec import canonical
 from orbit_sdk.models.tasks import Receipt
 from orbit_sdk.states import TaskState
@@ -34,6 +35,11 @@ def inherited_steps(tasks: Mapping[str, TaskRow], records: Records, source: Task
             steps = {step: result for step, result in steps.items() if not gathers.is_record_of(name, step)}
             steps |= gathers.remaining_parts(name, gather.parent_id, gather.task_ids, without=never_started)
     return steps
+
+
+def without_calls(steps: Mapping[str, Any]) -> dict[str, Any]:
+    """Leave out the records of calls, which then match by their keys alone."""
+    return {name: result for name, result in steps.items() if not name.startswith(CALLS_PREFIX)}
 
 
 def _waiting_gathers(steps: Mapping[str, Any]) -> dict[str, step_codec.GatherRecord]:

@@ -97,6 +97,9 @@ class TaskRow:
     # For `RECONCILED_HOLD` after a settlement, `on_settled` may still need the payload.
     reconciled_at: datetime | None = None
     steps: dict[str, Any] = field(default_factory=dict)
+    has_lasting_step: bool = False  # It has completed a once-only or atomic step.
+    has_undone: bool = False
+    has_entered_result: bool = False  # An operator has entered the result of one of its steps.
     open_step: str | None = None
     step_reconcile: str | None = None  # JSON that names the open step's reconcile function and its arguments
     has_reconcile: bool = False

@@ -146,6 +146,8 @@ class Store:
             objections.append("the queue has unfinished tasks")
         if any(map(self.is_dead, tasks)):
             objections.append("the queue has dead letters")
+        if any(map(self.is_stopped, tasks)):
+            objections.append("the queue has stopped workflows")
         if objections:
             raise Refused("FAILED_PRECONDITION", ". Also, ".join(objections), field="queue_id")
         if queue.deleted_at is None:
@@ -387,6 +389,7 @@ class Store:
             self._suspend(task, report)
             return
         task.error = error_of(report)
+        task.has_undone = report.has_undone
         if report.outcome == "SUCCEEDED":
             task.result = decode(report.result or "null", numbers=Numbers.LITERAL)
             self.move(task, TaskState.SUCCEEDED)
@@ -548,6 +551,8 @@ class Store:
             if step["name"] != task.open_step:
                 raise Refused("FAILED_PRECONDITION", "the task has no open step with that name")
             task.steps[step["name"]] = step.get("result")
+            task.has_lasting_step = True
+            task.has_entered_result |= not is_automatic
         if decision in ("RETRY", "CONTINUE"):
             self._restart(task, is_automatic=is_automatic)
             return task
@@ -577,8 +582,8 @@ class Store:
         task = self.task(task_id)
         if task.dismissed and task.replayed_as is None:
             return task
-        if not self.is_dead(task):
-            raise Refused("FAILED_PRECONDITION", "the task is not a dead letter")
+        if not (self.is_dead(task) or self.is_stopped(task)):
+            raise Refused("FAILED_PRECONDITION", "the task is neither a dead letter nor a stopped workflow")
         self.check_revision(task, document["revision"])
         task.dismissed = True
         self.move(task, task.state, "DISMISSED")
@@ -586,6 +591,12 @@ class Store:
 
     def is_dead(self, task: TaskRow) -> bool:
         return task.state is TaskState.FAILED and task.replayed_as is None and not task.dismissed
+
+    def is_stopped(self, task: TaskRow) -> bool:
+        """Whether a cancel has left the workflow's work half done, and nobody has dealt with that."""
+        has_on_failure = task.document["handler"] in self.watched_handlers
+        is_dealt_with = task.has_undone or has_on_failure or task.replayed_as or task.dismissed or task.superseded_by
+        return task.state is TaskState.CANCELED and task.has_lasting_step and not is_dealt_with
 
     def replay(self, key: str, task_id: str, document: dict[str, Any]) -> dict[str, Any]:
         source = self.task(task_id)
@@ -599,6 +610,10 @@ class Store:
             if source.erased_at is not None and earlier_receipt["task_id"] == source.replayed_as:
                 return {**earlier_receipt, "deduplicated": True}  # Without the payload, `accept` cannot compare it.
         with_steps = document.pop("steps", True)
+        skips_calls = document.pop("skip_changed_calls", False)
+        if skips_calls and not with_steps:
+            message = f"skip_changed_calls {limits.SKIPPING_NEEDS_STEPS}"
+            raise Refused("INVALID_ARGUMENT", message, field="skip_changed_calls")
         resubmission = resubmission_of(source)
         place = source.place if halts(source) else 0
         holder = self._holder(resubmission, may_borrow=bool(place))
@@ -607,10 +622,10 @@ class Store:
             raise Refused("FAILED_PRECONDITION", "an unfinished task has the same unique key", **detail)
         receipt = self.accept("task.replay", key, resubmission | document, place=place, parent_id=source.parent_task_id)
         if not receipt["deduplicated"]:
-            self._link_replay(source, self.tasks[receipt["task_id"]], with_steps=with_steps)
+            self._link_replay(source, self.tasks[receipt["task_id"]], with_steps=with_steps, skips_calls=skips_calls)
         return receipt
 
-    def _link_replay(self, source: TaskRow, replay: TaskRow, *, with_steps: bool) -> None:
+    def _link_replay(self, source: TaskRow, replay: TaskRow, *, with_steps: bool, skips_calls: bool) -> None:
         replay.replayed_from = source.task_id
         replay.tags = source.tags
         source.replayed_as = replay.task_id
@@ -621,6 +636,10 @@ class Store:
         if with_steps:
             replay.first_task_id = source.first_task_id or source.task_id  # the task that began its work
             replay.steps = replays.inherited_steps(self.tasks, self.records, source)
+            replay.has_lasting_step = source.has_lasting_step
+            replay.has_entered_result = source.has_entered_result
+            if skips_calls or source.has_entered_result:
+                replay.steps = replays.without_calls(replay.steps)
         parent = self.tasks.get(source.parent_task_id or "")
         if parent is not None and parent.state not in ENDS:
             replay.parent_task_id = parent.task_id

@@ -128,10 +128,16 @@ class _Finisher:
             report = replace(report, retryable=False)
         elif self.context._retry_requested and report.outcome == "FAILED":
             report = replace(report, retry_requested=True)
+        report = self._with_undoing(report)
         self.announce(lambda: report, has_receivers)
         return report
 
+    def _with_undoing(self, report: Report) -> Report:
+        has_undone = report.outcome == "CANCELED" and self.context._cancellation.has_undone
+        return replace(report, has_undone=True) if has_undone else report
+
     def conclude(self, report: Report, *errors: BaseException) -> Report:
+        report = self._with_undoing(report)
         self.announce(lambda: report)
         steps = self.context._steps
         step_errors = () if steps is None else steps.errors

@@ -121,7 +121,16 @@ class StepReport:
     - UNDONE: a step that had begun has had no effect.
     """
 
-    def __init__(self, attempt: Attempt, name: str, event: str, text: str | None, wait: str | None = None) -> None:
+    def __init__(
+        self,
+        attempt: Attempt,
+        name: str,
+        event: str,
+        text: str | None,
+        wait: str | None = None,
+        *,
+        is_atomic: bool = False,
+    ) -> None:
         self.attempt = attempt
         self.attempt_id = attempt.attempt_id
         self.name = name
@@ -129,12 +138,13 @@ class StepReport:
         self.reconcile = text if event == "BEGUN" else None
         self._result = text if event == "DONE" else None
         self._wait = wait
+        self._is_atomic = is_atomic
         self.committed: Future[None] = Future()
 
     def item(self) -> frames.StepItem:
         step = self.attempt_id, self.attempt.fencing_token, self.name
         if self.event == "DONE":
-            return frames.StepDone(*step, result=frames.raw(self._result), wait=self._wait)
+            return frames.StepDone(*step, result=frames.raw(self._result), wait=self._wait, atomic=self._is_atomic)
         if self.event == "UNDONE":
             return frames.StepUndone(*step)
         reconcile = None if self.reconcile is None else msgspec.json.decode(self.reconcile, type=frames.Reconcile)

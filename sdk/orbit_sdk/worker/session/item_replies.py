@@ -156,7 +156,7 @@ class ItemReplies:
         The lease is left to expire instead if the replacement was rejected too, or if the task has not failed: the
         worker cancelled it by its own clock, or only reported that it had stopped.
         """
-        was_cancelled_locally = attempt.expired and attempt.report == Report("CANCELED")
+        was_cancelled_locally = attempt.expired and attempt.report is not None and attempt.report.outcome == "CANCELED"
         if attempt.report_rejected or was_cancelled_locally or _reports_loss(attempt):
             self._control.discard(attempt, "left_to_its_lease")
             return

@@ -31,7 +31,9 @@ _RESULT_LEVEL = 4  # How deeply a result is nested in the message `step`: {"item
 
 
 class ReportStep(Protocol):
-    def __call__(self, name: str, event: str, text: str | None, wait: str | None = None, /) -> Future[None]:
+    def __call__(
+        self, name: str, event: str, text: str | None, wait: str | None = None, /, *, is_atomic: bool = False
+    ) -> Future[None]:
         """Report a step's event. The future resolves on commit, or raises the attempt's error.
 
         `text` is JSON: the result for DONE, and the declaration of a reconcile function for BEGUN.
@@ -45,6 +47,7 @@ class Journal:
         # Earlier attempts have left records and this one has added none, so it may still be repeating their path.
         self.is_resuming = bool(recorded)
         self._report = report
+        self.atomic_names: set[str] = set()  # the steps that run in a transaction
         self._last_number = max((record.number for record in recorded.values()), default=0)
         self._lock = threading.Lock()
         # The records that count against the limits, including those on their way to Orbit and those of running steps.
@@ -83,7 +86,7 @@ class Journal:
                     self._bytes += size - self._sizes.get(name, 0)
                     self._sizes[name] = size
         if refusal is None:
-            return self._report(name, "DONE", text, wait)
+            return self._report(name, "DONE", text, wait, is_atomic=name in self.atomic_names)
         refused: Future[None] = Future()
         refused.set_exception(refusal)
         return refused

@@ -111,7 +111,7 @@ class Steps:
         self.open_step_error: Unknown | None = None  # what a once step raised when it stayed open
         self._used_names: set[str] = set()
         self._calls: Counter[str] = Counter()  # by step; a loop can call one again after an exception
-        self.atomic_names: set[str] = set()  # the steps that run in a transaction
+        self.atomic_names = self._journal.atomic_names
         self._once_finished: Future[None] | None = None  # resolved when the latest once step ends
         self._caught = CaughtExceptions(self.done, self._journal.send)
         self._should_hand_back = should_hand_back

@@ -101,6 +101,8 @@ def _finish_running(
         ledger.holds.add(item.snooze, row.queue_id, row.fairness_key, tx.now_us)
     ledger.end_attempt(attempt_id, ruling.attempt_state, report_digest=digest, error=item.error_json())
     _move_task(ledger, row, ruling, item)
+    if item.has_undone:
+        ledger.note_undone(row)
     return Result(attempt_id, Answer.COMMITTED, state=row.state, revision=row.revision)
 
 

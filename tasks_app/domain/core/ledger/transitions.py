@@ -30,7 +30,7 @@ from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.core.ledger import watches
 from tasks_app.domain.core.ledger.statements import TaskUpdate, update_attempts, update_tasks
-from tasks_app.domain.core.records import inquiry_rows, tags
+from tasks_app.domain.core.records import inquiry_rows, stopped, tags
 from tasks_app.domain.core.records.rows import TaskRow
 from tasks_app.domain.fairness.ledger_keys import LedgerKeys
 from tasks_app.domain.limits import resource_keys
@@ -95,6 +95,7 @@ class Ledger:
         self._hints: list[Hint] = []
         self._ended: list[Ended] = []  # for metrics and the log
         self._failed: list[str] = []  # the IDs of unsuccessful tasks, for the endings that `on_failure` reads
+        self._canceled_workflows: set[str] = set()  # those that may need an operator
         self._no_longer_unknown: list[str] = []
         # The events of ended and UNKNOWN tasks, each with its `handler_ref`, for the other kinds of ending. The module
         # `watches` records those that workers have asked for.
@@ -182,6 +183,10 @@ class Ledger:
     def count_retry(self, task: TaskRow) -> None:
         """Counts a retry that has no event of its own."""
         self._counted.append(_CountedEvent(EventType.RETRY_SCHEDULED, task.queue_id, task.handler_ref, None))
+
+    def note_undone(self, task: TaskRow) -> None:
+        """Keeps a task that has just been canceled from counting as a stopped workflow."""
+        self._canceled_workflows.discard(task.task_id)
 
     def also(self, sql: str, params: Sequence[Any]) -> None:
         self._statements.append((sql, params))
@@ -271,6 +276,8 @@ class Ledger:
         if self._events:
             writes.append(insert_statement("orbit_event", EVENT_COLUMNS, self._events))
         writes += watches.record_statements(self.tx, self._endings, self._failed)
+        if self._canceled_workflows:
+            writes.append(stopped.record_statement(self.tx, self._canceled_workflows))
         if self._tag_rows:
             writes.append(tags.update_statement(self.tx, self._tag_rows))
         # Combined writes may run in any order, so they stay separate if two of them concern the same attempt.
@@ -420,6 +427,8 @@ class Ledger:
         # A task that a debounced call replaced has not failed.
         if to in states.REPLAYABLE and not columns.get("superseded_by"):
             self._failed.append(task.task_id)
+        if stopped.may_apply(to, columns.get("steps", task.steps)):
+            self._canceled_workflows.add(task.task_id)
 
     def _erase_if_sensitive(self, task: TaskRow) -> None:
         if task.is_sensitive:

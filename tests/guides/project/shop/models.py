@@ -28,3 +28,12 @@ class Account(models.Model):
 
     def __str__(self):
         return str(self.balance)
+
+
+class Withdrawal(models.Model):
+    account = models.ForeignKey(Account, on_delete=models.CASCADE)
+    cents = models.IntegerField()
+    status = models.TextField()
+
+    def __str__(self):
+        return self.status

@@ -9,10 +9,11 @@ from requests import Response
 
 from orbit_sdk import AsyncOrbitClient, OrbitClient, Unknown
 from orbit_sdk.contrib.django import task
-from shop.models import Account, Export, Order
+from shop.models import Account, Export, Order, Withdrawal
 from tests.guides.examples import RECIPE_FILES, define, guide
 
 ORDER_WITHOUT_ANSWER, ORDER_WITH_BAD_CARD = -1, -2
+CENTS_OF_CANCELED_CLOSING = 13
 client_from_import = OrbitClient.from_env()
 
 
@@ -40,7 +41,6 @@ globals().update(
     Export=Export,
     write_file=Mock(side_effect=OSError("the disk is full")),
     print=lambda *words: sys.stdout.writelines([" ".join(map(str, words)) + "\n"]),  # No log line can split this.
-    empty_account=lambda pk: Account.objects.get(pk=pk).balance,
     load_item_ids=lambda order_id: [1, 2],
     write_page=lambda page: print("wrote page", page),
     export_one=lambda pk: None,
@@ -50,6 +50,21 @@ globals().update(
     cancel_hotel=lambda hotel: print("canceled", hotel),
     is_ready=lambda job: False,
 )
+
+
+def empty_account(pk):
+    cents = Account.objects.get(pk=pk).balance
+    Account.objects.filter(pk=pk).update(balance=0)
+    if cents == CENTS_OF_CANCELED_CLOSING:
+        (running,) = client_from_import.list_tasks(handler="shop.tasks.close_account", states=["RUNNING"])
+        client_from_import.cancel_task(running.task_id, running.revision)
+    return cents
+
+
+def debit(pk):
+    withdrawal = Withdrawal.objects.get(pk=pk)
+    Account.objects.filter(pk=withdrawal.account_id).update(balance=withdrawal.account.balance - withdrawal.cents)
+    Withdrawal.objects.filter(pk=pk).update(status="debited")
 
 
 @task
@@ -110,7 +125,7 @@ def workflow(signature, page, part, returns="None"):
 sys.modules["httpx"] = SimpleNamespace(AsyncClient=lambda: AsyncMock(**{"head.return_value": response(204)}))
 define(globals(), "defining-tasks", "send_mail(", "def check_link", "def invoice(order_id)", "def confirm_all")
 del sys.modules["httpx"]
-define(globals(), "atomic-tasks", "def credit", "def close_account")
+define(globals(), "atomic-tasks", "def credit", "def close_account", "def withdraw")
 define(globals(), "debounce", "def reindex")
 define(globals(), "failed-tasks", "def build_export")
 define(globals(), "fairness", "def import_row")

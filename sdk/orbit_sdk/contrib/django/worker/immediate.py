@@ -65,10 +65,10 @@ class ImmediateResult(OrbitTaskResult):  # type: ignore[misc]  # The stubs omit 
         """Return this result at once: nothing runs in the background."""
         return self
 
-    def replay(self, *, steps: bool = True) -> Self:
+    def replay(self, *, steps: bool = True, skip_changed_calls: bool = False) -> Self:
         """Run the task again before returning."""
         if self._orbit is not None:
-            return super(ImmediateResult, self).replay(steps=steps)
+            return super(ImmediateResult, self).replay(steps=steps, skip_changed_calls=skip_changed_calls)
         if self.status != compat.TaskResultStatus.FAILED:
             raise cannot_replay("it has succeeded")
         return cast(Self, self.task.enqueue(*self.args, **self.kwargs))

@@ -69,7 +69,10 @@ def attempt(
             # The task's coroutines and threads cannot see this thread's transaction.
             ctx._has_middleware_transaction = bool(middleware) and has_separate_transaction()
             try:
-                with reporting_a_hang(ctx), waiting_for_database(lambda: ctx.cancel_reason is not None):
+                with (
+                    reporting_a_hang(ctx),
+                    waiting_for_database(lambda: ctx.cancel_reason is not None, ctx.task.attempt_timeout_ms),
+                ):
                     with keyed_enqueues(ctx, when=bool(options.steps)):
                         yield
                     has_returned = True

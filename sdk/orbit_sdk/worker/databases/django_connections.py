@@ -11,8 +11,8 @@ import sys
 import threading
 import weakref
 from collections.abc import AsyncIterator, Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import asynccontextmanager, contextmanager, suppress
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import cache
 from importlib import import_module
@@ -20,6 +20,7 @@ from types import ModuleType
 from typing import Any
 
 from orbit_sdk.worker.databases.guard import TASK_WAIT_SECONDS, guard_new_connections, guard_of
+from orbit_sdk.worker.databases.releasing import Releaser, ReleasingExecutor, releasing
 from orbit_sdk.worker.internals.asgiref import use_executor
 from orbit_sdk.worker.internals.django import open_blocks, take_pools
 from orbit_sdk.worker.internals.python import members_of
@@ -125,10 +126,18 @@ class ResettingExecutor(ThreadPoolExecutor):
 
     def submit[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         def call() -> T:
-            with fresh_connections():
+            with fresh_connections(), releasing() if is_in_a_django_project() else nullcontext():
                 return function(*args, **kwargs)
 
         return super().submit(call)
+
+
+@contextmanager
+def releasing_at_awaits() -> Iterator[None]:
+    """Surround an attempt whose coroutine makes its queries in this thread. A test keeps its connections."""
+    is_borrowed = _borrowed.get() is not None
+    with nullcontext() if is_borrowed else releasing():
+        yield
 
 
 class _ThreadConnections:
@@ -163,17 +172,22 @@ class DatabaseThreads:
         self._idle: list[ThreadPoolExecutor] = []
 
     @asynccontextmanager
-    async def own_thread(self) -> AsyncIterator[ThreadPoolExecutor | None]:
+    async def own_thread(self) -> AsyncIterator[Executor | None]:
         """The block ends only when its thread is idle, because a cancelled coroutine's last call may still run."""
         if _connections() is None:
             yield None
             return
         executor = self._idle.pop() if self._idle else ThreadPoolExecutor(1, thread_name_prefix="orbit-database")
-        use_executor(executor)
+        releaser = Releaser()
+        releasing_executor = ReleasingExecutor(executor, releaser)
+        use_executor(releasing_executor)
         executor.submit(reset_connections)
+        executor.submit(releaser.begin)
         try:
-            yield executor
+            yield releasing_executor
         finally:
+            releaser.stop_resting()
+            executor.submit(releaser.end)
             reset = asyncio.wrap_future(executor.submit(reset_connections))
             while not reset.done():
                 with suppress(asyncio.CancelledError):  # the handler has ended, and its outcome is final

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from orbit_sdk.contract.watchdog import Request
-lazy from orbit_sdk.worker.databases import drivers, pools
+lazy from orbit_sdk.worker.databases import drivers, pools, releasing
 lazy from orbit_sdk.worker.databases.drivers import watchdog
 lazy from orbit_sdk.worker.reporting.events import logger
 
@@ -35,11 +35,13 @@ CHECK_SECONDS = 3.0  # how long a session counts as working after its check
 # How long a task waits for a connection. Outlasting the lease or a shutdown could leave its outcome unknown.
 TASK_WAIT_SECONDS = 25.0
 RECONNECT_SECONDS = 0.5
+POOL_WAIT_SHARE = 0.25  # of a task's timeout, after which an exhausted pool grows
 MAIN_ALIAS = "default"  # Any other database may be a replica, or one that tasks can do without.
 
 _is_own: ContextVar[bool] = ContextVar("orbit_own_statements", default=False)
 # Tells whether the running task was cancelled. Outside `waiting_for_database` it is None, and no connect waits.
 _is_cancelled: ContextVar[Callable[[], bool] | None] = ContextVar("orbit_task_is_cancelled", default=None)
+_task_seconds: ContextVar[float] = ContextVar("orbit_task_seconds", default=math.inf)  # the running task's timeout
 _checked_at: WeakKeyDictionary[Any, float] = WeakKeyDictionary()  # when each session last passed a check, or connected
 # By alias: when a connection last failed, when a write was last refused, and the result of `empty_pool`.
 _failed_at: dict[str, float] = {}
@@ -83,6 +85,10 @@ def guard_of(connection: Any) -> Guard | None:
     return installed if isinstance(installed, Guard) else Guard(connection)
 
 
+def is_guarded(connection: Any) -> bool:
+    return isinstance(connection.wrap_database_errors, Guard)
+
+
 @contextmanager
 def own_statements() -> Iterator[None]:
     """Limit the time of each statement in the block, on guarded connections. Afterwards, close the useless ones.
@@ -98,6 +104,10 @@ def own_statements() -> Iterator[None]:
     finally:
         for guard in _guards():
             guard.end_work()
+
+
+def is_own_statement() -> bool:
+    return _is_own.get()
 
 
 def project_statements() -> AbstractContextManager[object]:
@@ -120,14 +130,16 @@ def sparing_first_check() -> Iterator[None]:
 
 
 @contextmanager
-def waiting_for_database(is_cancelled: Callable[[], bool]) -> Iterator[None]:
+def waiting_for_database(is_cancelled: Callable[[], bool], timeout_ms: int | None = None) -> Iterator[None]:
     """Let the task in the block wait for a connection to the main database, instead of failing at once."""
-    outer = _is_cancelled.get()
+    outer, outer_seconds = _is_cancelled.get(), _task_seconds.get()
     _is_cancelled.set(is_cancelled)
+    _task_seconds.set(math.inf if timeout_ms is None else timeout_ms / 1000)
     try:
         yield
     finally:
         _is_cancelled.set(outer)  # An abandoned coroutine ends in another context, which would refuse a reset token.
+        _task_seconds.set(outer_seconds)
 
 
 def last_failure(alias: str) -> float:
@@ -274,7 +286,11 @@ class Guard:
         return {"connect_timeout": RESPONSE_SECONDS, **get_params()}
 
     def _connect(self, connect: Callable[[dict[str, Any]], Any], conn_params: dict[str, Any]) -> Any:
-        session = self._connect_with_waiting(connect, conn_params)
+        session = None
+        if (releaser := releasing.current_releaser()) is not None:
+            session = releaser.reusable_session(self._connection.alias, conn_params, self._works)
+        if session is None:
+            session = self._connect_with_waiting(connect, conn_params)
         if self._pool is not None:
             pools.note_user(self._connection)
             _empty_pools.pop(self._connection.alias, None)
@@ -297,7 +313,7 @@ class Guard:
                 session = self._working_session(partial(connect, conn_params))
             except self._connection.Database.OperationalError as error:
                 _failed_at[self._connection.alias] = time.monotonic()
-                if not self._may_wait(waits_until):
+                if not self._may_wait(waits_until) and not self._may_wait_for_pool():
                     self._mark_failed_connect(error, waits_until)
                     raise
             else:
@@ -328,6 +344,13 @@ class Guard:
         is_cancelled = _is_cancelled.get()
         return is_cancelled is not None and not is_cancelled() and time.monotonic() < until
 
+    def _may_wait_for_pool(self) -> bool:
+        """Whether the caller is a task that only has to wait until another one returns its session."""
+        pool, is_cancelled = self._pool, _is_cancelled.get()
+        if pool is None or is_cancelled is None or _is_own.get():
+            return False
+        return not is_cancelled() and pools.is_in_use(pool)
+
     def _is_still_read_only(self, session: Any) -> bool:
         """Whether a new session is read-only. It is asked only if the database has recently refused a write."""
         if time.monotonic() - _write_refused_at.get(self._connection.alias, -math.inf) >= TASK_WAIT_SECONDS:
@@ -345,7 +368,8 @@ class Guard:
             _checked_at[session] = time.monotonic()
             return session
         pools.limit_health_check(pool, RESPONSE_SECONDS)
-        session = connect()
+        with pools.growing_after(pool, min(pool.timeout / 2, _task_seconds.get() * POOL_WAIT_SHARE)):
+            session = connect()
         if _is_own.get() and not self._is_check_due:  # A background job needs no check: it retries after an error.
             return session
         # If even a freshly drained pool gives a read-only session, replacing more would not help, and tasks can read.
@@ -370,6 +394,13 @@ class Guard:
         """Wrap `ensure_connection`, which precedes each use of the session."""
         if not _is_own.get():
             self.is_used_by_project = True
+        if self._connection.connection is None and (releaser := releasing.current_releaser()) is not None:
+            with releaser.connecting(self._connection):
+                self._ensure_connection(earlier_wrapper)
+        else:
+            self._ensure_connection(earlier_wrapper)
+
+    def _ensure_connection(self, earlier_wrapper: Callable[[], None] | None) -> None:
         if earlier_wrapper is not None:
             earlier_wrapper()
         else:  # The class's method is looked up each time, because test runners replace it to forbid queries.

@@ -1,11 +1,13 @@
-"""Removes the useless sessions that a failover has left in Django's PostgreSQL pool.
+"""Fits Django's PostgreSQL pool to a worker's needs, and removes the useless sessions that a failover has left in it.
 
 To *drain* a pool is to replace all its sessions.
 """
 
 import math
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib import import_module
 from typing import Any
@@ -16,6 +18,10 @@ from orbit_sdk.worker.databases.drivers import descriptor_of, watchdog
 from orbit_sdk.worker.internals.optional import health_check_of, replace_health_check
 from orbit_sdk.worker.reporting.events import logger
 
+_DEFAULT_MIN_SIZE = 4  # psycopg's
+_RECHECK_SECONDS = 0.5
+
+_resizing = threading.Lock()
 _drained_at: WeakKeyDictionary[Any, float] = WeakKeyDictionary()
 _users: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()  # the pool of each of Django's connections
 
@@ -42,12 +48,62 @@ def is_in_use(pool: Any) -> bool:
 
     The pool's own statistics would count the sessions that it has yet to open as used.
     """
+    return _user_count(pool) > 0
+
+
+def _user_count(pool: Any) -> int:
     # `keyrefs` returns a list, so other threads can add connections during the loop.
-    for reference in _users.keyrefs():
-        user = reference()
-        if user is not None and user.connection is not None and _users[user] is pool:
-            return True
-    return False
+    users = (reference() for reference in _users.keyrefs())
+    return sum(user is not None and user.connection is not None and _users[user] is pool for user in users)
+
+
+def waiting_count(pool: Any) -> int:
+    return int(pool.get_stats()["requests_waiting"])
+
+
+@contextmanager
+def growing_after(pool: Any, seconds: float) -> Iterator[None]:
+    """Add a session to the pool if the block waits this long for one.
+
+    A synchronous task keeps its session until it ends, so a pool that is smaller than the slots would fail the others.
+    """
+    is_served = threading.Event()
+
+    def grow_until_served() -> None:
+        pause = seconds
+        while not is_served.wait(pause):
+            _grow(pool)
+            pause = _RECHECK_SECONDS  # `_grow` may have counted a session that was on its way to another thread.
+
+    if not pool.get_stats()["pool_available"]:
+        threading.Thread(target=grow_until_served, name="orbit-pool-wait", daemon=True).start()
+    try:
+        yield
+    finally:
+        is_served.set()
+
+
+def _grow(pool: Any) -> None:
+    with _resizing:
+        user_count, min_size, max_size = _user_count(pool), pool.min_size, pool.max_size
+        # Sessions that the pool has failed to open, as in an outage or on a full server, must not add up.
+        if not user_count or max_size - user_count >= waiting_count(pool):
+            return
+        pool.resize(max_size + 1, max_size + 1)  # Only a higher minimum makes it connect at once.
+        pool.resize(min_size, max_size + 1)
+    logger.warning("tasks are waiting for a database connection, so the pool grows to %d", max_size + 1)
+
+
+def open_on_demand() -> None:
+    """Make this process's pools open only the sessions that it uses. A child runs one task at a time."""
+    connections = import_module("django.db").connections
+    for alias, database in connections.settings.items():
+        given = database["OPTIONS"].get("pool")
+        options = given if isinstance(given, dict) else {}
+        min_size = options.get("min_size", _DEFAULT_MIN_SIZE)
+        if given and min_size and connections[alias].vendor == "postgresql":
+            connections[alias].close_pool()
+            database["OPTIONS"]["pool"] = options | {"min_size": 0, "max_size": options.get("max_size") or min_size}
 
 
 def drain(pool: Any) -> None:

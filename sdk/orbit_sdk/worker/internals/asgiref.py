@@ -3,7 +3,7 @@
 import os
 from asyncio import AbstractEventLoop
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Executor
 from contextlib import contextmanager
 from importlib import import_module
 from typing import Any
@@ -12,16 +12,22 @@ from orbit_sdk.worker.internals.checking import Names
 
 NAMES = (
     Names("asgiref.sync", ("ThreadSensitiveContext",)),
+    Names("asgiref.sync:AsyncToSync", ("executors",)),
     Names("asgiref.sync:SyncToAsync", ("context_to_thread_executor", "thread_sensitive_context", "threadlocal")),
 )
 
 
-def use_executor(executor: ThreadPoolExecutor) -> None:
+def use_executor(executor: Executor) -> None:
     """Make `sync_to_async` run the calls of the current context in the executor's thread."""
     sync = import_module("asgiref.sync")
     context = sync.ThreadSensitiveContext()
     sync.SyncToAsync.thread_sensitive_context.set(context)
     sync.SyncToAsync.context_to_thread_executor[context] = executor
+
+
+def executor_of_caller() -> Any:
+    """In a coroutine that `async_to_sync` runs, return the executor that makes calls in the calling thread."""
+    return import_module("asgiref.sync").AsyncToSync.executors.current
 
 
 def is_called_from_a_loop() -> bool:

@@ -12,7 +12,7 @@ from orbit_sdk.worker.internals.checking import Names, expect
 # These make up the interface of a database backend, so other modules use them directly.
 _BACKEND_INTERFACE = (
     *("allow_thread_sharing", "autocommit", "close_if_health_check_failed", "close_if_unusable_or_obsolete"),
-    "inc_thread_sharing",
+    *("close_at", "inc_thread_sharing"),
     *("closed_in_transaction", "connection", "create_cursor", "ensure_connection", "errors_occurred"),
     *("get_connection_params", "get_new_connection", "health_check_done", "in_atomic_block", "init_connection_state"),
     *("is_usable", "needs_rollback", "queries_log", "settings_dict", "validate_no_broken_transaction"),

@@ -16,11 +16,13 @@ from collections import defaultdict
 from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from functools import partial
 from importlib import import_module
 from typing import Any
 
+from orbit_sdk.worker.databases.releasing import Releaser, ReleasingExecutor, current_releaser
 from orbit_sdk.worker.handling.context import OfferedTask
-from orbit_sdk.worker.internals.asgiref import is_called_from_a_loop, using_loop
+from orbit_sdk.worker.internals.asgiref import executor_of_caller, is_called_from_a_loop, using_loop
 from orbit_sdk.worker.reporting.events import logger
 from orbit_sdk.worker.reporting.observers import errors_printed
 from orbit_sdk.worker.running.event_loops import is_in_event_loop
@@ -88,6 +90,8 @@ class _LastingLoop:
         """Like `run`, but `sync_to_async` uses this thread, and so its database connections."""
         sync = import_module("asgiref.sync")
         loop = None if is_called_from_a_loop() else self._enter(task)  # An async test has its own loop.
+        if (releaser := current_releaser()) is not None and _current.get() is None:
+            call = partial(_await_releasing, call, releaser)
         result: T
         with using_loop(loop):
             if loop is None:
@@ -229,6 +233,18 @@ class _Selector(selectors.DefaultSelector):
         if run is not None:
             run.sockets[key.fd] = _inode(key.fd)
         return key
+
+
+async def _await_releasing[T](call: Call[T], releaser: Releaser) -> T:
+    """Make the attempt's thread release its database connections while the coroutine awaits something else."""
+    executor = executor_of_caller()
+    releaser.rest_after_calls(executor.submit)  # Middleware may have connected.
+    executor.submit = ReleasingExecutor(executor, releaser).submit
+    try:
+        return await call()
+    finally:
+        del executor.submit
+        releaser.stop_resting()
 
 
 def _inode(descriptor: int) -> int | None:

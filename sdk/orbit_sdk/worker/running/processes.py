@@ -31,7 +31,8 @@ from typing import Any, NoReturn
 
 from orbit_sdk.contract.stop_signals import STOP_SIGNALS
 from orbit_sdk.credentials import Credentials
-from orbit_sdk.worker.databases.django_connections import fresh_connections
+from orbit_sdk.worker.databases.django_connections import fresh_connections, is_in_a_django_project
+from orbit_sdk.worker.databases.pools import open_on_demand
 from orbit_sdk.worker.handling.context import Context, OfferedTask, Progress
 from orbit_sdk.worker.handling.handlers import Handler
 from orbit_sdk.worker.internals.python import is_importing_main_module
@@ -182,6 +183,9 @@ class _JobRunner:
             if self._routine.set_up is None:  # A pool's own setup includes logging.
                 inherit_logging()
             inherit_json_output()  # Loading a task may have added log handlers.
+            if is_in_a_django_project():
+                with errors_printed("configuring the database pools"):
+                    open_on_demand()
             to_worker.set(partial(self._send, job))
             with self._routine.around_job():
                 on_outcome = self._send_outcome

@@ -13,6 +13,7 @@ from typing import Any
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.jsoncodec import encode_text
 from orbit_sdk.encoding.text_forms import format_instant
+from orbit_sdk.worker.databases import persistent
 from orbit_sdk.worker.databases.django_connections import DatabaseThreads, fresh_connections
 from orbit_sdk.worker.handling.context import Context, OfferedTask
 from orbit_sdk.worker.handling.handlers import Handler, Handlers, RunIn
@@ -112,6 +113,7 @@ class Runners:
         self.threads.stop(timeout=JOIN_SECONDS if join_threads else 0.0)
         self.coroutines.stop()
         self._pools.stop()
+        persistent.close_all()
 
     # -- In the handlers' threads
 

@@ -26,6 +26,7 @@ from orbit_sdk.models.scope_values import Tenancy
 from orbit_sdk.tasks.calls import Scope, Tenants
 from orbit_sdk.worker.running.event_loops import is_in_event_loop
 lazy from orbit_sdk.tasks.execution import Middleware, load_middleware
+lazy from orbit_sdk.worker.databases.releasing import releasing
 lazy from orbit_sdk.worker.handling.context import Context
 
 Activation = Callable[[], AbstractContextManager[None]]
@@ -122,7 +123,7 @@ class AppTenants(Tenants):
         entered.callback(connections.close_all)
         try:
             activation = self.activated(attempt.tags, attempt)
-            await asyncio.wrap_future(thread.submit(variables.run, entered.enter_context, activation))
+            await asyncio.wrap_future(thread.submit(variables.run, _enter_releasing, entered, activation))
             with ExitStack() as copied:
                 for variable, value in variables.items():
                     copied.callback(variable.reset, variable.set(value))
@@ -131,6 +132,13 @@ class AppTenants(Tenants):
             closing = thread.submit(variables.run, entered.close)
             thread.shutdown(wait=False)
             await asyncio.shield(asyncio.wrap_future(closing))
+
+
+def _enter_releasing(entered: ExitStack, activation: AbstractContextManager[None]) -> None:
+    """Enter the block, and keep a connection during it only if that has left state there."""
+    with releasing() as releaser:
+        entered.enter_context(activation)
+        releaser.release()
 
 
 def _main_settings() -> Mapping[str, Any]:

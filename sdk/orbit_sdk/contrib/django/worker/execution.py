@@ -55,7 +55,7 @@ from orbit_sdk.tasks.execution import (
 from orbit_sdk.tasks.hangs import follow_coroutine
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.tasks.retry_forecast import will_be_retried
-from orbit_sdk.worker.databases.django_connections import has_own_transaction
+from orbit_sdk.worker.databases.django_connections import has_own_transaction, releasing_at_awaits
 from orbit_sdk.worker.handling.atomic import run_atomic_task
 from orbit_sdk.worker.handling.context import AttemptState, Context
 from orbit_sdk.worker.handling.handlers import EnterMiddleware, Handlers
@@ -154,7 +154,8 @@ def handler_for(task: DjangoTask, alias: str) -> Callable[[Context, Any], Any]:
         result = _result_of_attempt(task, alias, ctx, payload)
         return run_attempt(task, options, backend, result, ctx, middleware, can_wait=True)
 
-    return run
+    # This includes the middleware, whose statements may leave state in a connection.
+    return releasing_at_awaits()(run) if iscoroutinefunction(task.func) else run
 
 
 def _result_of_attempt(task: DjangoTask, alias: str, ctx: Context, payload: Any) -> OrbitTaskResult:

@@ -385,7 +385,7 @@ class FailoverChecks(unittest.TestCase):
         self.assertRaises(Error, self.run_safe_task, lambda: write_read_only("direct"))
         self.assertRaises(Error, self.run_safe_task, lambda: execute(kill))
 
-    def test_a_pool_timeout_suspends_a_task_unless_it_exhausts_the_pool(self) -> None:
+    def test_a_pool_timeout_suspends_a_task_but_an_exhausted_pool_grows(self) -> None:
         def use_two() -> None:
             read()
             with ThreadPoolExecutor(1) as thread:
@@ -399,7 +399,7 @@ class FailoverChecks(unittest.TestCase):
         self.assertRaises(Suspended, self.slot, lambda: run_atomic_task(new_context(), True, write))
         self.proxy.refuse(False)
         connection.pool.wait(SECONDS)
-        self.assertRaises(Error, self.run_safe_task, use_two)
+        self.run_safe_task(use_two)
 
     def test_sigterm_stops_a_relay_whose_connections_are_silent(self) -> None:
         def terminate() -> None:

@@ -24,7 +24,7 @@ from tasks_app.runtime.newer_schema import schema_guard  # noqa: E402
 
 @cache
 def _set_up_process() -> None:
-    """Starts the threads that store task counts, and guards their transactions and the requests' against a newer schema.
+    """Starts the threads that store task counts, and guards all transactions against a newer schema.
 
     The first request calls this, because threads that started on import would not survive a fork.
     """

@@ -103,7 +103,7 @@ class WorkerConnection:
                 raise ProtocolError("frames must be text")
             message = client_messages.parse_sound(text) or await _parse_damaged(text)
             if self.has_started_closing:  # during the pause after a damaged frame
-                return
+                return  # type: ignore[unreachable]
             if isinstance(message, client_messages.Hello):
                 await self._hello(message)
                 return

@@ -242,6 +242,12 @@ class GatherNames:
             unreached = (name for name in self._recorded if name not in self._taken)
             return any(step_codec.is_default_gather_name(name, scope) for name in unreached)
 
+    def has_numbered(self, scope: str | None) -> bool:
+        """Whether an earlier attempt has begun a numbered gather in this scope that is still unreached."""
+        with self._lock:
+            next_name = step_codec.gather_name(self._numbers[scope] + 1, scope)
+            return bool(self._begun(scope, limit=1)) or part_name(next_name, 1) in self._done
+
     def unreached(self) -> list[GatherRecord]:
         with self._lock:
             return [GatherRecord.decode(self._done[name]) for name in self._recorded if name not in self._taken]

@@ -122,6 +122,7 @@ class Steps:
         # The steps in which a thread has begun to wait. None stands for the handler.
         self._waiting_in_threads: set[str | None] = set()
         self.handler_task: asyncio.Task[object] | None = None
+        self._outer_exception = sys.exception()  # A test may run the workflow while it handles one.
         self._handler_thread: int | None = None
         self._running: dict[str, str | None] = {}  # for each running step, the step that called it
         self._lock = threading.Lock()
@@ -581,6 +582,8 @@ class Steps:
         is_named_after_children = given is None and in_branch
         if is_named_after_children and not strict:
             raise ConfigError("in a thread or an asyncio task, gather(strict=False) needs a name=")
+        if given is None and not in_branch and not check.is_undo:
+            scope = self._scope_of_gather(scope)
         name = self._gather_names.choose(given, children, scope, in_branch=in_branch)
 
         def confirm() -> Work:
@@ -593,6 +596,18 @@ class Steps:
             return name
 
         return confirm()
+
+    def _scope_of_gather(self, scope: str | None) -> str | None:
+        """Give the handler of an exception its own scope, or its gather would take the number of a later one."""
+        handled = sys.exception()
+        if handled is None or handled is self._outer_exception:
+            return scope
+        own_scope = "\n".join([scope or "", *(self.exception_records(handled) or [type(handled).__name__])])
+        # Release 2.0.0 numbered such a gather with the others, which shows in an unreached one.
+        was_numbered_together = self._gather_names.has_numbered(scope) and not self._gather_names.has_numbered(
+            own_scope
+        )
+        return scope if was_numbered_together else own_scope
 
     def wait_for_branches(
         self, are_behind: Callable[[], bool], error: Fail, check: CancelCheck, pause: Callable[[float], object]

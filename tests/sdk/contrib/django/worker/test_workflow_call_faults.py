@@ -13,6 +13,7 @@ from orbit_sdk import App, Cancelled, Debounce, Unknown
 from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.worker.workflows.enqueues import Keys
+from orbit_sdk.worker.workflows.steps import Steps
 from tests.support.sdk.workflow_project import defined, failing_once, receipt, renamed_receipt, sent, tenant, workflow
 from tests.support.sdk.workflow_project import project as project
 
@@ -618,15 +619,39 @@ def test_a_branch_that_outlives_a_failure_publishes_its_child_once(project):
     assert (sent, project.outcome) == (["child", "last"], "SUCCEEDED")
 
 
-def test_the_child_of_a_handler_does_not_take_the_place_of_another(project):
+def test_the_gather_of_a_handler_is_found_under_the_number_that_release_2_gave_it(project, monkeypatch):
     send, failure = project.sender(), failing_once()
 
     def body(context):
         try:
             context.step("charge", failure)
-            context.publish(send.task, ["receipt"])
         except ValueError:
-            context.publish(send.task, ["alert"])
+            context.gather([context.child(send.task, ["refund"])])
+        context.gather([context.child(send.task, ["close"])])
+        context.sleep("pause", 60)
+
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(Steps, "_scope_of_gather", lambda self, scope: scope)
+        project.start(body)
+    project.run()
+    assert (sent, project.outcome) == (["refund", "close"], "SUCCEEDED")
+
+
+@pytest.mark.parametrize("how", ["publish", "gather"])
+def test_the_child_of_a_handler_does_not_take_the_place_of_another(project, how):
+    send, failure = project.sender(), failing_once()
+
+    def body(context):
+        def submit(text):
+            context.publish(send.task, [text]) if how == "publish" else context.gather(
+                [context.child(send.task, [text])]
+            )
+
+        try:
+            context.step("charge", failure)
+            submit("receipt")
+        except ValueError:
+            submit("alert")
             raise
 
     project.start(body)

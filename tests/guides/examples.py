@@ -10,7 +10,7 @@ _BLOCK = re.compile(r"```(\w*)\n(.*?)```", re.DOTALL)
 _INLINE_COMMAND = re.compile(r"`((?:python )?(?:manage\.py\s+orbit_(?:cli|server)|orbit)\s[^`]+)`")
 _DATA = ("text", "json", "http")
 # `tests/recipes` runs each of these pages in a project of its own.
-RECIPES = ("digests", "exports", "newsletters", "outgoing-webhooks", "reminders", "streaming", "tenants")
+RECIPES = ("agents", "digests", "exports", "newsletters", "outgoing-webhooks", "reminders", "streaming", "tenants")
 RECIPE_FILES = Path(__file__).parents[2] / "examples/recipes"
 
 

@@ -22,6 +22,7 @@ from orbit_sdk.tasks.options import DefinitionOptions
 from orbit_sdk.tasks.schedules import ScheduleSync
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER
 from orbit_sdk.worker.handling.handlers import Handlers
+from orbit_sdk.worker.internals import lazy_imports
 lazy from orbit_sdk.client.blocking import OrbitClient
 lazy from orbit_sdk.worker.worker import Worker
 
@@ -204,6 +205,7 @@ class App(TaskRegistry):
         while tasks are short). `normal_reserved_slots` (default: from the configuration) of its slots are kept for
         tasks with priority 0 or lower. Raises ConfigError.
         """
+        lazy_imports.load_own_modules([self._module_name])
         if not self.tasks:
             raise ConfigError("this app has no tasks: use @app.task(…)")
         check_decorators(self)
@@ -232,6 +234,7 @@ class App(TaskRegistry):
     @property
     def handlers(self) -> Handlers:
         """The app's tasks as worker handlers."""
+        lazy_imports.load_own_modules([self._module_name])
         handlers = Handlers()
         self.register(handlers)
         return handlers

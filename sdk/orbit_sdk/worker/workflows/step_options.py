@@ -5,12 +5,12 @@ again up to the step would repeat the code before it, and could compute other ar
 """
 
 import inspect
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 from pkgutil import resolve_name
+from types import LazyImportType
 from typing import Any, TypeGuard, cast, get_args
 
 from orbit_sdk.contract.limits import RECONCILE_CALL_BYTES_MAX
@@ -18,6 +18,7 @@ from orbit_sdk.encoding.jsoncodec import InvalidJson, encode_text
 from orbit_sdk.encoding.signatures import signature_of
 from orbit_sdk.encoding.values import annotations_of, marked, restored
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.worker.internals import lazy_imports
 from orbit_sdk.worker.workflows.reconciling import Done, NotDone, accepts, checked_after_ms
 
 StepFunction = Callable[..., object]
@@ -138,6 +139,8 @@ def is_reconcile_function(value: object) -> TypeGuard[Callable[..., object]]:
     module_members = list(function.__globals__.values())
     if any(member is Done or member is NotDone for member in module_members):
         return True
+    if any(type(function.__globals__.get(name)) is LazyImportType for name in ("Done", "NotDone")):
+        return True
     names_in_code = function.__code__.co_names
     return "Done" in names_in_code or "NotDone" in names_in_code
 
@@ -155,7 +158,7 @@ def _find(path: str) -> object:
     It imports only from packages that the program already uses, and runs no `__main__` script.
     """
     package, *modules = path.partition(":")[0].split(".")
-    if package not in sys.modules or "__main__" in modules:
+    if not lazy_imports.is_used(package) or "__main__" in modules:
         return None
     try:
         return resolve_name(path)

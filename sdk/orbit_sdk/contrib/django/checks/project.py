@@ -50,7 +50,7 @@ def check_tasks(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
     for backend in orbit_backends().values():
         if any(setting_errors(backend.options)):
             continue  # The backend's own check reports these. No task's options can be read until they are fixed.
-        project = ProjectTasks(backend.alias)
+        project = ProjectTasks(backend.alias, stays_lazy=True)  # Most management commands run the checks.
         yield from _check_worker(project)
         yield from _check_task_options(project)
         yield from _check_limited_queues(project)

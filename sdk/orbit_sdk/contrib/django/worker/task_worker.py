@@ -29,6 +29,7 @@ from orbit_sdk.tasks.follow_ups import ON_FAILURE, signature_of
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.handling.decorator_order import refuse_outer_decorator
 from orbit_sdk.worker.handling.handlers import Handlers
+from orbit_sdk.worker.internals import lazy_imports
 lazy from orbit_sdk.client.blocking import OrbitClient
 lazy from orbit_sdk.contrib.django.models import OutboxEntry
 lazy from orbit_sdk.contrib.django.outbox import entries
@@ -41,13 +42,19 @@ _failed_imports: set[str] = set()
 class ProjectTasks:
     """All tasks of one backend: `tasks` has Django's by their paths, and `apps` and `libraries` have the others."""
 
-    def __init__(self, alias: str = "default", libraries: list[TaskLibrary] | None = None) -> None:
+    def __init__(
+        self, alias: str = "default", libraries: list[TaskLibrary] | None = None, *, stays_lazy: bool = False
+    ) -> None:
+        """With `stays_lazy`, the tasks of modules that are imported lazily, and not yet used, are left out."""
         self.backend = orbit_backend(alias)
-        self.tasks = discover(alias)
         modules = {f"{app.name}.tasks" for app in apps.get_app_configs()}
+        if not stays_lazy:
+            autodiscover_modules("tasks")
+            lazy_imports.load_own_modules(name for name in modules if name in sys.modules)
+        self.tasks = discover(alias)
         modules.update(task.func.__module__ for task in self.tasks.values())
         loaded_modules = [sys.modules[name] for name in modules if name in sys.modules]
-        module_globals = [value for module in loaded_modules for value in vars(module).values()]
+        module_globals = [value for module in loaded_modules for value in lazy_imports.members_of(module)]
         # Several modules may import one App.
         self._apps = {id(value): value for value in module_globals if isinstance(value, App)}
         self.libraries = libraries_of(alias) if libraries is None else libraries

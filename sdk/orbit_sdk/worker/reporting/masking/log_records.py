@@ -4,12 +4,15 @@ import logging
 import sys
 import traceback
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
+from importlib import import_module
 from types import FunctionType, TracebackType
 from typing import Any
 
 from orbit_sdk.encoding.safe_text import text_of
+from orbit_sdk.worker.internals import lazy_imports
 from orbit_sdk.worker.reporting.masking.values import Mask, mask_for, with_causes
 
 _STRUCTLOG_KEYS = ("event", "exc_info")
@@ -21,8 +24,11 @@ _ORIGINAL = "_orbit_original"
 def install() -> None:
     if not isinstance(logging.getLogRecordFactory(), _MaskedRecords):
         logging.setLogRecordFactory(_MaskedRecords())
+    if lazy_imports.is_used("structlog"):
+        with suppress(ImportError):
+            import_module("structlog")  # After `lazy import`, this task could be the first to load it.
     structlog = sys.modules.get("structlog")
-    if structlog is not None and hasattr(structlog, "get_config"):  # Another thread may still be importing it.
+    if structlog is not None and hasattr(structlog, "get_config"):  # This thread may still be importing it.
         _wrap_processors(structlog)
 
 

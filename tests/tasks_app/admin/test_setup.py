@@ -54,7 +54,7 @@ def test_only_an_admin_adds_and_a_repeated_form_adds_once(world: World, administ
 def test_invalid_input_is_reported_at_its_field(world: World, administrator, model: str):
     page, count = add_page(model), MODELS[model].objects.count()
     form = untouched_form(administrator, page) | owners(world) | {"name": "new"}
-    names = set(administrator.get(page).context["form"].fields) - {"key", "seen", "shown"}
+    names = set(administrator.get(page).context["form"].fields) - {"key", "seen", "sent", "shown"}
     for junk in ("a\x00b", "😀" * 5000, "9" * 5000):
         assert administrator.get(page, dict.fromkeys(names, junk)).status_code == 200
         errors = errors_of(administrator.post(page, form | dict.fromkeys(names, junk)))

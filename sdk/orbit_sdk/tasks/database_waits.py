@@ -59,7 +59,7 @@ def wait_after_error(ctx: Context, options: TaskOptions, error: Exception) -> No
         state = AttemptState(ctx)
         if state.has_steps:
             # The step has not really failed, so later attempts must run it again, and not get its recorded exception.
-            drive(state.steps.fail(error), perform)
+            drive(state.steps.ending.fail(error), perform)
         raise postponed(ctx, _REASON) from error
 
 
@@ -73,7 +73,7 @@ def _may_repeat(ctx: Context, options: TaskOptions) -> bool:
     state = AttemptState(ctx)
     if not state.may_retry or options.reconcile is not None:
         return False
-    if state.has_steps and state.steps.open_step_error:  # A step with `once=True` has an unknown outcome.
+    if state.has_steps and state.steps.ending.open_step_error:  # A step with `once=True` has an unknown outcome.
         return False
     # Orbit ends a canceled or expired task that asks to wait. The error, such as a failed cleanup, would be lost.
     if ctx.cancel_reason in ("REQUESTED", "DEADLINE"):

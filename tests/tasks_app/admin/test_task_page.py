@@ -111,7 +111,7 @@ class TestTimeline:
             with pytest.raises(ValueError, match="declined") as raised:
                 drive(steps.step(name, int, ["<declined>"], {}, once=False, refused=()), perform)
         run(steps.gather(gather))
-        run(steps.fail(raised.value))
+        run(steps.ending.fail(raised.value))
         assert "other UUIDs" not in text(operator.get(detail(task(offer.task.task_id))))
         run(steps._journal.record(f"loose match of gather {digest(['rows'])}", None))  # as stored by earlier releases
         wait(offer, children=True)

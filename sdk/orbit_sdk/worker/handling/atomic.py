@@ -143,7 +143,7 @@ def atomic_step(
     async def run_in_thread(*args: object, **kwargs: object) -> object:
         return await records.in_database_thread(partial(run, *args, **kwargs))
 
-    return run_in_thread if steps.in_coroutine else run
+    return run_in_thread if steps.place.in_coroutine else run
 
 
 def _run_step(records: CompletionRecords, work: AtomicWork, function: Callable[[], str]) -> str:

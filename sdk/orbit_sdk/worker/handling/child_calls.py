@@ -72,7 +72,7 @@ def publish_child(
 ) -> Work:
     """Submit one child, under `given_key` or a derived key. `pause` sleeps in the caller's thread or event loop."""
     keys, steps = parent._child_keys, parent._steps
-    scope = check.scope(None if steps is None else steps.current)
+    scope = check.scope(None if steps is None else steps.place.current)
     if given_key is None and (keys.is_in_branch() or _is_in_exception_handler(parent, check)):
         return (yield from _Publication(parent, build(), check, is_in_transaction, pause).run_by_content(scope))
     key = keys.next_numbered(scope) if given_key is None else keys.of_caller(given_key)

@@ -264,7 +264,7 @@ class Context:
         is_recorded = isinstance(name, str) and name in steps.done
         if not is_recorded and not callable(function):
             raise not_callable(name, function)
-        if inspect.iscoroutinefunction(function) and not steps.in_coroutine:
+        if inspect.iscoroutinefunction(function) and not steps.place.in_coroutine:
             raise ConfigError(f"step {name!r} is a coroutine function: define the task with `async def` and await it")
         once = options.once
         reconcile = options.declaration(name, args, kwargs)
@@ -278,7 +278,7 @@ class Context:
         function = self._adapt_step(function)
         refused = exception_classes(options.refused)
         check = self._cancellation.check_for_caller()
-        if steps.in_coroutine:
+        if steps.place.in_coroutine:
             function = self._interruption.step(function, is_protected=once or is_atomic or check.is_undo)
         run_step = partial(steps.step, once=once, refused=refused, store=store, reconcile=reconcile, retry=retry)
 
@@ -351,9 +351,9 @@ class Context:
     def _run(self, work: Work) -> Any:
         """Do the work, or for an async handler return a coroutine that does it."""
         steps = self._require_steps()
-        if not steps.in_coroutine:
-            return drive(steps.guarded(work), perform)
-        return self._coroutine_steps.track(steps.guarded(work))
+        if not steps.place.in_coroutine:
+            return drive(steps.ending.guarded(work), perform)
+        return self._coroutine_steps.track(steps.ending.guarded(work))
 
     @cached_property
     def _enqueues(self) -> Enqueues:
@@ -378,21 +378,23 @@ class Context:
             if self._steps is None:
                 raise
             # `asyncio.gather` may raise one branch's wait, but another's unknown outcome must take precedence.
-            unknown = self._steps.open_step_error
+            unknown = self._steps.ending.open_step_error
             if unknown is not None and isinstance(error, Suspended):
                 raise unknown from unknown.__cause__
-            failure = await adrive(self._steps.fail(error), aperform)  # `_failure_of` would block the event loop.
+            failure = await adrive(
+                self._steps.ending.fail(error), aperform
+            )  # `_failure_of` would block the event loop.
             if failure is not error:
                 raise failure from error
             raise
         were_awaited = await self.steps_ended()
         if self._steps is not None:
             # A step's snooze or backoff, or the wait of a branch, ends the attempt although the handler has returned.
-            suspension = self._steps.snooze or self._steps.tries.backoff or self._steps.wait_of_branch()
+            suspension = self._steps.ending.snooze or self._steps.tries.backoff or self._steps.ending.wait_of_branch()
             if suspension is not None:
-                if self._steps.open_step_error is not None:
-                    raise self._steps.open_step_error
-                raise await adrive(self._steps.fail(suspension), aperform)
+                if self._steps.ending.open_step_error is not None:
+                    raise self._steps.ending.open_step_error
+                raise await adrive(self._steps.ending.fail(suspension), aperform)
         self.require_no_wait()
         if not were_awaited:
             raise Fail("NOT_AWAITED", "the task returned without awaiting a step or a wait: add `await`")
@@ -408,7 +410,7 @@ class Context:
     def require_no_wait(self) -> None:
         """Raise if a handler has returned although its attempt had to end, or with work left undone."""
         if self._steps is not None:
-            self._steps.require_no_wait()
+            self._steps.ending.require_no_wait()
             self._cancellation.raise_if_ignored()
             self._enqueues.require_unchanged()
         if (child := self._forgotten_child(step=None)) is not None:
@@ -426,7 +428,7 @@ class Context:
     def _require_gathered_in(self, step: str, store: Callable[[object], object], value: object) -> object:
         """Convert a step's result, unless it has left a child. Later attempts would skip the step, and not notice."""
         if (child := self._forgotten_child(step)) is not None:
-            raise self._require_steps().stop(not_gathered(f"step {step!r}", child))
+            raise self._require_steps().ending.stop(not_gathered(f"step {step!r}", child))
         return store(value)
 
     def patched(self, name: str) -> bool:
@@ -497,9 +499,11 @@ class Context:
         """Return the exception to report for an uncaught one, and let a retry repeat the step that failed."""
         if self._steps is not None and self._steps.tries.is_final(error):  # A step with `retry` gets no further try.
             self._may_retry = False
-        if self._steps is not None and not self._steps.in_coroutine:  # `_await_handler` does this for a coroutine.
+        if (
+            self._steps is not None and not self._steps.place.in_coroutine
+        ):  # `_await_handler` does this for a coroutine.
             try:
-                error = drive(self._steps.fail(error), perform)
+                error = drive(self._steps.ending.fail(error), perform)
             except Died as crash:  # A test has simulated a crash.
                 return crash
         if error in self._conflicts:

@@ -47,7 +47,7 @@ def _execute(handler: Handler, context: Context, finisher: _Finisher) -> Report:
     _finisher.set(finisher)  # for `will_return` and `will_raise`
     # Steps and child keys both record where the handler runs, so that they can tell its other threads apart.
     if context._steps is not None:
-        context._steps.enter_handler()
+        context._steps.place.enter_handler()
     with attempt_span(context) as span, context.task.masking():
         try:
             payload = handler.checked_payload(context.task.payload)
@@ -140,7 +140,7 @@ class _Finisher:
         report = self._with_undoing(report)
         self.announce(lambda: report)
         steps = self.context._steps
-        step_errors = () if steps is None else steps.errors
+        step_errors = () if steps is None else steps.ending.errors
         # The context keeps the IdempotencyConflict errors of `ctx.publish` and those of steps, so they are freed too.
         release_locals(*errors, *self.context._conflicts, *step_errors, keep=self.outer_error)
         return report

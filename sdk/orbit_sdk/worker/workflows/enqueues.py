@@ -114,7 +114,9 @@ class Enqueues:
         error = sys.exception()
         handled = None if error is self._outer_exception else error
         check = self._cancellation.check_for_caller()
-        return _Position(current_task(), self.steps.is_in_branch(), check, handled, attempt_scope.current().follows)
+        return _Position(
+            current_task(), self.steps.place.is_in_branch(), check, handled, attempt_scope.current().follows
+        )
 
     def identify(self, call: Call, position: _Position, *, can_wait: bool) -> tuple[str, list[CallRecord]]:
         """Return the key of a call between steps, and the records that must be written before it is sent.
@@ -152,7 +154,7 @@ class Enqueues:
         A new one is recorded with `suffix`, unless it is about to be refused.
         """
         position = self.position()
-        can_wait = pause is asyncio.sleep or not self.steps.in_coroutine
+        can_wait = pause is asyncio.sleep or not self.steps.place.in_coroutine
         while True:
             try:
                 with self.lock:
@@ -185,7 +187,7 @@ class Enqueues:
         record = record._replace(id=self.keys.next_id((name, None, *position.circumstances, None), self._counts))
         earlier = self._records.get(record.id)
         if earlier is not None and earlier.arguments != record.arguments:
-            raise self.steps.stop(_changed(call, earlier, record))
+            raise self.steps.ending.stop(_changed(call, earlier, record))
         return record
 
     def _by_arguments(
@@ -214,14 +216,14 @@ class Enqueues:
         if position.is_in_branch and can_wait:
             raise _MayBeChanged(call, record)
         if not position.is_in_branch or not self._may_be_reached_by_others(position):
-            raise self.steps.stop(_changed(call, earlier, record))
+            raise self.steps.ending.stop(_changed(call, earlier, record))
         self._unconfirmed.append((call, record))
 
     def _may_be_reached_by_others(self, position: _Position) -> bool:
         """Whether another branch may yet make the unreached call. It must follow the same step or wait."""
         if position.task is None:  # Nothing shows what other threads are about to do.
             return True
-        others = asyncio.all_tasks(position.task.get_loop()) - {position.task, self.steps.handler_task}
+        others = asyncio.all_tasks(position.task.get_loop()) - {position.task, self.steps.place.handler_task}
         scopes = (attempt_scope.of(task.get_context()) for task in others)
         own = (scope for scope in scopes if getattr(scope.workflow_caller, "enqueues", None) is self)
         return any(scope.follows == position.follows for scope in own)
@@ -278,7 +280,7 @@ class _Caller:
 
     def check(self) -> None:
         position = self._position()
-        self.enqueues.steps.raise_if_suspended(position.handled, position.check)
+        self.enqueues.steps.ending.raise_if_suspended(position.handled, position.check)
 
     async def _await_as[T](self, caller: workflow_calls.Caller, call: Callable[[], Awaitable[T]]) -> T:
         # The attempt must not end before the call, although another branch has begun to wait.
@@ -309,7 +311,7 @@ class BetweenSteps(_Caller):
     def _identify(self, call: Call, position: _Position) -> tuple[str, list[CallRecord]]:
         steps = self.enqueues.steps
         # Another thread of an async task may be the one in which the other branches make their calls.
-        can_wait = self.batch is None and (self.of_coroutine is not None or not steps.in_coroutine)
+        can_wait = self.batch is None and (self.of_coroutine is not None or not steps.place.in_coroutine)
         while True:
             try:
                 return self.enqueues.identify(call, position, can_wait=can_wait)
@@ -345,7 +347,7 @@ class BetweenSteps(_Caller):
                 await adrive(self.enqueues.steps.wait_for_calls(find_change, position.check, asyncio.sleep), aperform)
 
     def check(self) -> None:
-        self.enqueues.steps.raise_if_ending()
+        self.enqueues.steps.ending.raise_if_ending()
         super().check()
 
     def cancel[T](self, send: Callable[[], T], *, target: str, is_tag: bool) -> T | None:

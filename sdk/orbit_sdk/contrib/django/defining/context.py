@@ -44,7 +44,7 @@ class OrbitTaskContext(TaskContext):  # type: ignore[misc]  # The stubs omit tha
         return StepRunner(partial(self._run_step, self._context.using(**options).step))
 
     def _run_step(self, step: Callable[..., Any], name: str, /, *args: Any, **kwargs: Any) -> Any:
-        if AttemptState(self._context).steps.in_coroutine:
+        if AttemptState(self._context).steps.place.in_coroutine:
             AttemptState(self._context).adapt_steps(partial(_outside_event_loop, AttemptState(self._context)))
         return step(name, *args, **kwargs)
 

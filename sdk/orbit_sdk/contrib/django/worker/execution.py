@@ -273,7 +273,7 @@ def _call_async(function: Callable[[], Awaitable[object]], ctx: Context) -> obje
     if state.has_steps:
         # The worker runs this handler in a thread, but the task's own code runs on an event loop. From there, its steps
         # could not see a transaction that middleware has opened in this thread.
-        state.steps.in_coroutine = True
+        state.steps.place.in_coroutine = True
         state.steps.has_outer_transaction = has_own_transaction()
     has_timeout = ctx.task.attempt_timeout_ms is not None  # The task's options lack a timeout that `using()` has set.
 

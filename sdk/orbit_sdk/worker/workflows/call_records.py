@@ -89,6 +89,10 @@ class CallRecords:
         """Return the first unreached call of this series that has the same arguments."""
         return next(iter(self._by_arguments.get((call.series, call.arguments), {}).values()), None)
 
+    def has_had_equal(self, call: CallRecord) -> bool:
+        """Whether an earlier attempt has made a call of this series with the same arguments."""
+        return (call.series, call.arguments) in self._by_arguments
+
     def unreached_in_place_of(self, call: CallRecord) -> CallRecord | None:
         """Return the first unreached call that `call` may be a changed form of."""
         return next(iter(self._by_place.get((call.series, call.place), {}).values()), None)

@@ -211,7 +211,8 @@ class Enqueues:
 
     def _require_new(self, call: Call, record: CallRecord, position: _Position, *, can_wait: bool) -> None:
         earlier = self._records.unreached_in_place_of(record)
-        if earlier is None:
+        # Equal calls are interchangeable, so another branch may have taken the record of this one.
+        if earlier is None or (position.is_in_branch and self._records.has_had_equal(record)):
             return
         if position.is_in_branch and can_wait:
             raise _MayBeChanged(call, record)

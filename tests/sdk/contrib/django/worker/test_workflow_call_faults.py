@@ -245,6 +245,27 @@ def test_a_varying_argument_in_a_branch_fails_before_the_call_is_repeated(projec
     assert (sorted(sent, key=str), project.outcome) == ([1, "constant"], "STEP_CHANGED")
 
 
+def test_a_branch_whose_equal_call_another_has_repeated_goes_on(project):
+    send = project.sender()
+
+    async def body(context):
+        async def first():
+            if context.attempt > 1:  # The first attempt ended before this branch came so far.
+                await send.later("same")
+
+        async def second():
+            await asyncio.sleep(0.05)
+            await send.later("same")
+            await send.later("other")
+
+        await asyncio.gather(first(), second())
+        await context.sleep("pause", 60)
+
+    project.start(body)
+    project.run()
+    assert (sorted(sent), project.outcome) == (["other", "same", "same"], "SUCCEEDED")
+
+
 def test_branches_that_take_turns_make_each_call_once(project):
     send = project.sender()
 

@@ -170,7 +170,7 @@ def cancel_and_replay(page):
             page.command(option)
             (replay,) = orbit.list_tasks(handler="shop.tasks.bounce", states=["READY"])
         equal(orbit.wait_task(replay.task_id, timeout=SECONDS).state, "FAILED")
-    contains(page.command("task dismiss", ID=replay.task_id), "dismissed")
+    contains(page.command("task dismiss ID", ID=replay.task_id), "dismissed")
 
 
 def debounce(page):

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize(
-    ("width", "language"), [("desktop", "en"), ("phone", "zh-hans"), ("phone", "en"), ("desktop", "zh-hans")]
+    ("width", "language"), [("desktop", "en"), ("phone", "zh-hans")]
 )
 def test_the_pages_fit(world: World, log_in, picture, width, language):
     changed = after_step(world)

@@ -102,7 +102,7 @@ class WorkerConnection:
             if text is None:
                 raise ProtocolError("frames must be text")
             message = client_messages.parse_sound(text) or await _parse_damaged(text)
-            if self.has_started_closing:  # during the pause after a damaged frame
+            if self._closure is not None:  # The close has begun during the pause after a damaged frame.
                 return  # type: ignore[unreachable]
             if isinstance(message, client_messages.Hello):
                 await self._hello(message)

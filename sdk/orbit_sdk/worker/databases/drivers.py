@@ -37,6 +37,11 @@ KEEPALIVE_PROBES = 3
 watchdog = Watchdog("orbit-socket-watchdog", seconds=0.5)
 
 
+def needs_guard(connection: Any) -> bool:
+    # Only the backends of Orbit's server have `is_lost`.
+    return connection.vendor in VENDORS and not hasattr(connection, "is_lost")
+
+
 def descriptor_of(session: Any) -> int | None:
     if is_closed(session):
         return None

@@ -77,16 +77,10 @@ def guard_new_connections(connections: Any) -> None:
 
 def guard_of(connection: Any) -> Guard | None:
     """Return a connection's guard, which the first call installs. SQLite and the server's own backends get None."""
-    if connection.vendor not in drivers.VENDORS:
-        return None
-    if hasattr(connection, "is_lost"):  # Only the backends of Orbit's server have this.
+    if not drivers.needs_guard(connection):
         return None
     installed = connection.wrap_database_errors
     return installed if isinstance(installed, Guard) else Guard(connection)
-
-
-def is_guarded(connection: Any) -> bool:
-    return isinstance(connection.wrap_database_errors, Guard)
 
 
 @contextmanager
@@ -104,10 +98,6 @@ def own_statements() -> Iterator[None]:
     finally:
         for guard in _guards():
             guard.end_work()
-
-
-def is_own_statement() -> bool:
-    return _is_own.get()
 
 
 def project_statements() -> AbstractContextManager[object]:
@@ -395,7 +385,7 @@ class Guard:
         if not _is_own.get():
             self.is_used_by_project = True
         if self._connection.connection is None and (releaser := releasing.current_releaser()) is not None:
-            with releaser.connecting(self._connection):
+            with releaser.connecting(self._connection, _is_own.get):
                 self._ensure_connection(earlier_wrapper)
         else:
             self._ensure_connection(earlier_wrapper)

@@ -16,8 +16,7 @@ from contextlib import contextmanager, suppress
 from importlib import import_module
 from typing import Any
 
-from orbit_sdk.worker.databases import persistent, pools
-from orbit_sdk.worker.databases.guard import is_guarded
+from orbit_sdk.worker.databases import drivers, persistent, pools
 from orbit_sdk.worker.databases.session_state import SessionWatch
 from orbit_sdk.worker.reporting.observers import errors_printed
 
@@ -112,7 +111,7 @@ class Releaser:
         """Close an earlier task's sessions. Their state is unknown, and must not vanish in the middle of this task."""
         _thread.releaser = self
         for connection in import_module("django.db").connections.all(initialized_only=True):
-            if is_guarded(connection) and not connection.in_atomic_block:
+            if drivers.needs_guard(connection) and not connection.in_atomic_block:
                 _close(connection)
 
     def end(self) -> None:
@@ -123,7 +122,7 @@ class Releaser:
             self._unwatch(watch.connection)
 
     @contextmanager
-    def connecting(self, connection: Any) -> Iterator[None]:
+    def connecting(self, connection: Any, is_own_statement: Callable[[], bool]) -> Iterator[None]:
         """Surround the opening of a session. What that sets up is no state, because each new session gets it too."""
         self._unwatch(connection)
         turns = _turns[connection.alias]
@@ -136,7 +135,8 @@ class Releaser:
             turns.give_back(connection)
             raise
         turns.note_connect(connection, time.monotonic() - started_at)
-        self._watch(connection)
+        self._watches[connection.alias] = SessionWatch(connection, is_own_statement)
+        self._opened_at[connection.alias] = time.monotonic()
         if self._reused is not None:
             connection.close_at = self._reused.close_at  # Django took the session for a new one.
 
@@ -190,10 +190,6 @@ class Releaser:
             else:
                 spare.append(watch.connection)
         return spare
-
-    def _watch(self, connection: Any) -> None:
-        self._watches[connection.alias] = SessionWatch(connection)
-        self._opened_at[connection.alias] = time.monotonic()
 
     def _unwatch(self, connection: Any) -> None:
         watch = self._watches.pop(connection.alias, None)

@@ -9,7 +9,6 @@ from collections.abc import Callable
 from typing import Any
 from weakref import WeakSet
 
-from orbit_sdk.worker.databases.guard import is_own_statement
 from orbit_sdk.worker.internals.django import add_execute_wrapper, remove_execute_wrapper
 
 _QUOTED_OR_COMMENT = re.compile(r"""'[^']*'|"[^"]*"|`[^`]*`|--[^\n]*|/\*(?!M?!).*?\*/""", re.DOTALL)
@@ -61,8 +60,9 @@ def leaves_state(sql: object) -> bool:
 class SessionWatch:
     """Follows the use of a connection's session until `stop`."""
 
-    def __init__(self, connection: Any) -> None:
+    def __init__(self, connection: Any, is_own_statement: Callable[[], bool]) -> None:
         self.connection = connection
+        self._is_own_statement = is_own_statement
         self._has_state = False
         self._cursors: WeakSet[Any] = WeakSet()
         # These may have run `copy()` or `callproc()`, which bypass the execute wrappers.
@@ -100,7 +100,7 @@ class SessionWatch:
         cursor = context["cursor"].cursor
         if cursor in self._cursors_without_statement:
             self._cursors_without_statement.remove(cursor)
-        if not self._has_state and not is_own_statement():  # Orbit restores whatever it changes.
+        if not self._has_state and not self._is_own_statement():  # Orbit restores whatever it changes.
             self._has_state = leaves_state(sql)
         return execute(sql, params, many, context)
 

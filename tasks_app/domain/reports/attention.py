@@ -118,7 +118,7 @@ def stopped_workflows(tenants: Tenants = None) -> AttentionSummary:
     for namespace_id, application in namespaces.values_list("namespace_id", "application__name"):
         ended = stopped.of_namespace(namespace_id).order_by().values_list("finished_at", flat=True)[: COUNTED_MAX + 1]
         count_by_application += Counter({application: len(ended)})
-        times += map(from_datetime, ended)
+        times += [from_datetime(at) for at in ended if at is not None]
     names = tuple(name for name, _count in count_by_application.most_common())
     return AttentionSummary(
         min(len(times), COUNTED_MAX + 1), min(times, default=None), names, sorted(times)[-AGED_MAX:]

@@ -103,7 +103,7 @@ class WorkerConnection:
                 raise ProtocolError("frames must be text")
             message = client_messages.parse_sound(text) or await _parse_damaged(text)
             if self._closure is not None:  # The close has begun during the pause after a damaged frame.
-                return  # type: ignore[unreachable]
+                return
             if isinstance(message, client_messages.Hello):
                 await self._hello(message)
                 return

@@ -58,6 +58,9 @@ class Caller(Protocol):
 
     async def from_coroutine[T](self, call: Callable[[], Awaitable[T]]) -> T: ...
 
+    def next_lineage(self, parent: str) -> str:
+        """Name an asyncio task that this code starts, in the branch `parent`."""
+
     def check(self) -> None:
         """Raise the exception that suspends the task, if this code must not go on before a wait is over."""
 

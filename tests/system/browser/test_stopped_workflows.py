@@ -12,9 +12,7 @@ from tests.tasks_app.admin.world import TASKS, World, address, detail, task
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize(
-    ("width", "language"), [("desktop", "en"), ("phone", "zh-hans")]
-)
+@pytest.mark.parametrize(("width", "language"), [("desktop", "en"), ("phone", "zh-hans")])
 def test_the_pages_fit(world: World, log_in, picture, width, language):
     changed = after_step(world)
     f.finish(changed, Report.FAILED, error_code="STEP_CHANGED", error_details='{"changed_call": "mail"}')

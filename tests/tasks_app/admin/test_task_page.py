@@ -15,6 +15,7 @@ from django.test.utils import CaptureQueriesContext
 from orbit_sdk import SubmitTask
 from orbit_sdk.client.driven import drive
 from orbit_sdk.worker.outcomes import Suspended
+from orbit_sdk.worker.workflows.child_matching import Children
 from orbit_sdk.worker.workflows.gathering import GatherParts, new_part
 from orbit_sdk.worker.workflows.step_codec import digest
 from orbit_sdk.worker.workflows.steps import Gather, Steps
@@ -105,7 +106,7 @@ class TestTimeline:
     def test_caught_exceptions_and_loose_matches_are_shown(self, world: World, operator):
         offer = world.started()
         steps, child_id = sdk_steps(offer), factories.submit_child(world.tenant, offer)
-        gather = Gather("rows", [SubmitTask("q", "h", 1)], lambda _: [child_id], list, lambda _: None)
+        gather = Gather("rows", Children([SubmitTask("q", "h", 1)], {}), lambda _: [child_id], list, lambda _: None)
 
         for name in ("card", "mail"):
             with pytest.raises(ValueError, match="declined") as raised:
@@ -141,7 +142,7 @@ class TestTimeline:
             steps.gather(
                 Gather(
                     "parcels",
-                    [SubmitTask("q", "h", None)],
+                    Children([SubmitTask("q", "h", None)], {}),
                     lambda positions: [child_id],
                     lambda ids: None,
                     lambda ids: None,

@@ -30,6 +30,7 @@ class CallRecord(NamedTuple):
     arguments: str = ""  # a digest of its arguments and tenant
     place: str = ""  # a digest of the step's exception that the call handles, or else of the operation before it
     shown: str = ""  # the arguments, for an error message
+    branch: str = ""  # the lineage of its asyncio task, if it has one
 
 
 @dataclasses.dataclass
@@ -88,6 +89,11 @@ class CallRecords:
     def unreached_equal(self, call: CallRecord) -> CallRecord | None:
         """Return the first unreached call of this series that has the same arguments."""
         return next(iter(self._by_arguments.get((call.series, call.arguments), {}).values()), None)
+
+    def unreached_of_branch(self, call: CallRecord) -> CallRecord | None:
+        """Like `unreached_in_place_of`, among the calls that the same asyncio task has made."""
+        in_place = self._by_place.get((call.series, call.place), {}).values()
+        return next((record for record in in_place if call.branch and record.branch == call.branch), None)
 
     def has_had_equal(self, call: CallRecord) -> bool:
         """Whether an earlier attempt has made a call of this series with the same arguments."""

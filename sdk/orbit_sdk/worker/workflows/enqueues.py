@@ -33,6 +33,7 @@ from orbit_sdk.worker.workflows.caller import Caller
 from orbit_sdk.worker.workflows.cancellation import CancelCheck, Cancellation
 from orbit_sdk.worker.workflows.step_codec import digest
 from orbit_sdk.worker.workflows.steps import Steps
+from orbit_sdk.worker.workflows.suspension import lineage_of
 from orbit_sdk.worker.workflows.work import CoroutineSteps, Work, aperform, perform
 
 _CHILD = "child "  # begins the ID of a child's record, which ends with the suffix of its key
@@ -107,6 +108,7 @@ class Enqueues:
         self._records = steps.calls
         self._outer_exception = sys.exception()  # A test may run the workflow while it handles one.
         self._counts: Counter[str] = Counter()
+        self._started: Counter[str] = Counter()  # the asyncio tasks, by the place that has started them
         self._unconfirmed: list[tuple[Call, CallRecord]] = []  # new calls of branches that could not wait
         self.lock = steps.calls.lock
 
@@ -117,6 +119,12 @@ class Enqueues:
         return _Position(
             current_task(), self.steps.place.is_in_branch(), check, handled, attempt_scope.current().follows
         )
+
+    def next_lineage(self, parent: str, step: str | None) -> str:
+        origin = ascii((parent, attempt_scope.current().follows, step))
+        with self.lock:
+            self._started[origin] += 1
+            return digest([origin, str(self._started[origin])])
 
     def identify(self, call: Call, position: _Position, *, can_wait: bool) -> tuple[str, list[CallRecord]]:
         """Return the key of a call between steps, and the records that must be written before it is sent.
@@ -180,7 +188,7 @@ class Enqueues:
         arguments = self.keys.id_of(comparable([call.args, call.kwargs, self.keys.other_tenant(call)]))[:16]
         place = digest(self.steps.exception_records(position.handled) or [position.follows])
         shown = HIDDEN if call.is_sensitive or self._ctx.task.sensitive else shown_arguments(call)
-        return name, CallRecord("", series_by_name[name], arguments, place, shown)
+        return name, CallRecord("", series_by_name[name], arguments, place, shown, lineage_of(position.task))
 
     def _by_number(self, call: Call, position: _Position) -> CallRecord:
         name, record = self._describe(call, position)
@@ -216,8 +224,10 @@ class Enqueues:
             return
         if position.is_in_branch and can_wait:
             raise _MayBeChanged(call, record)
-        if not position.is_in_branch or not self._may_be_reached_by_others(position):
-            raise self.steps.ending.stop(_changed(call, earlier, record))
+        # A blocking call cannot wait for the other branches, which share its event loop.
+        own = self._records.unreached_of_branch(record)
+        if own is not None or not position.is_in_branch or not self._may_be_reached_by_others(position):
+            raise self.steps.ending.stop(_changed(call, own or earlier, record))
         self._unconfirmed.append((call, record))
 
     def _may_be_reached_by_others(self, position: _Position) -> bool:
@@ -278,6 +288,9 @@ class _Caller:
 
     def in_step(self, name: str, *, is_first_try: bool) -> workflow_calls.Caller:
         return InStep(self.enqueues, name, is_first_try and self.enqueues.is_first_attempt)
+
+    def next_lineage(self, parent: str) -> str:
+        return self.enqueues.next_lineage(parent, workflow_calls.step_name())
 
     def check(self) -> None:
         position = self._position()

@@ -10,7 +10,7 @@ from collections.abc import Callable, Generator
 from contextvars import Context
 from typing import Any, Self
 
-from orbit_sdk.models import attempt_scope
+from orbit_sdk.models import attempt_scope, workflow_calls
 from orbit_sdk.worker.workflows.branches import current_task
 
 
@@ -29,12 +29,24 @@ def mark() -> None:
 
 def new_task(coroutine: Any, **options: Any) -> asyncio.Task[Any]:
     """Create an asyncio task, for a task factory."""
-    is_in_workflow = attempt_scope.current().workflow_caller is not None
-    return (_BranchTask if is_in_workflow else asyncio.Task)(coroutine, **options)
+    workflow = workflow_calls.current()
+    if workflow is None:
+        return asyncio.Task(coroutine, **options)
+    lineage = workflow.next_lineage(lineage_of(current_task()))
+    task = _BranchTask(coroutine, **options)
+    task.lineage = lineage
+    return task
+
+
+def lineage_of(task: asyncio.Task[Any] | None) -> str:
+    """Return a name that a branch has in every attempt, unless timing decides when its parent starts it."""
+    return task.lineage if isinstance(task, _BranchTask) else ""
 
 
 class _BranchTask(asyncio.Task[Any]):
     """An asyncio task of a workflow. It passes its mark on to code that begins to await it only after it was marked."""
+
+    lineage = ""
 
     def __await__(self) -> Generator[Any, None, Any]:
         self._pass_mark_on()

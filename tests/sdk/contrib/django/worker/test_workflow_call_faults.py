@@ -245,6 +245,22 @@ def test_a_varying_argument_in_a_branch_fails_before_the_call_is_repeated(projec
     assert (sorted(sent, key=str), project.outcome) == ([1, "constant"], "STEP_CHANGED")
 
 
+@pytest.mark.parametrize("project", ["App-direct"], indirect=True)
+def test_a_blocking_call_with_a_varying_argument_is_not_repeated_beside_another_branch(project):
+    send = project.sender()
+
+    async def body(context):
+        async def branch():
+            send(context.attempt)
+
+        await asyncio.gather(branch(), asyncio.sleep(0))
+        await context.sleep("pause", 60)
+
+    project.start(body)
+    project.run()
+    assert (sent, project.outcome) == ([1], "STEP_CHANGED")
+
+
 def test_a_branch_whose_equal_call_another_has_repeated_goes_on(project):
     send = project.sender()
 

@@ -38,6 +38,7 @@ from orbit_sdk.worker.outcomes import (
     Snooze,
     Suspended,
     Unknown,
+    leaves_of,
 )
 from orbit_sdk.worker.workflows import step_codec
 from orbit_sdk.worker.workflows.branches import BranchChildren, catch_up, current_task
@@ -104,6 +105,7 @@ class Steps:
         self._caught = CaughtExceptions(self.done, self._journal.send)
         self.ending = Ending(self.place, self._waits, self._signals, self.tries, self._caught, self.calls)
         self._should_hand_back = should_hand_back
+        self._has_failed = False  # An async handler has raised an error, and only its branches still run.
         self._outer_exception = sys.exception()  # A test may run the workflow while it handles one.
         self._running: dict[str, str | None] = {}  # for each running step, the step that called it
         self._lock = threading.Lock()
@@ -113,8 +115,10 @@ class Steps:
         self.place.handler_task = current_task()
         try:
             return await handler
-        except asyncio.CancelledError, BaseExceptionGroup:
-            self.ending.raise_if_ending()
+        except BaseException as error:
+            self._has_failed = any(isinstance(leaf, Exception) for leaf in leaves_of(error))
+            if isinstance(error, asyncio.CancelledError | BaseExceptionGroup):
+                self.ending.raise_if_ending()
             raise
         finally:
             self.place.handler_task = None
@@ -453,6 +457,8 @@ class Steps:
         def must_wait() -> bool:
             self.ending.raise_if_ending()
             self.admit(check)
+            if self._has_failed and are_behind():  # The failure may have stopped the branches that are behind.
+                raise asyncio.CancelledError
             return are_behind()
 
         if not (yield from catch_up(must_wait, pause)):

@@ -9,7 +9,7 @@ from contextlib import suppress
 import pydantic
 import pytest
 
-from orbit_sdk import App, Cancelled, Debounce, Unknown
+from orbit_sdk import App, Cancelled, Debounce, Fail, Unknown
 from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.worker.workflows.enqueues import Keys
@@ -259,6 +259,29 @@ def test_a_blocking_call_with_a_varying_argument_is_not_repeated_beside_another_
     project.start(body)
     project.run()
     assert (sent, project.outcome) == ([1], "STEP_CHANGED")
+
+
+def test_a_failure_that_stops_a_branch_is_not_taken_for_a_change(project):
+    send = project.sender()
+
+    async def body(context):
+        async def slow():
+            await asyncio.sleep(0 if context.attempt == 1 else 5)
+            await context.gather([context.child(send.task, ["slow"])])
+
+        async def quick():
+            await context.gather([context.child(send.task, ["first"])])
+            await context.gather([context.child(send.task, ["second"])])
+
+        async def failing():
+            await asyncio.sleep(0.02)
+            if context.attempt > 1:
+                raise Fail("BROKEN")
+
+        await asyncio.gather(slow(), quick(), failing())
+
+    project.start(body)
+    assert project.outcome == "BROKEN"
 
 
 def test_a_branch_whose_equal_call_another_has_repeated_goes_on(project):

@@ -97,6 +97,7 @@ class Context:
         self._result_readers: dict[tuple[str, str], Callable[[Any], Any]] = {}
         self._cancel_reason: str | None = None
         self._cancelled: threading.Event | None = None  # created by the first `wait_cancelled`
+        self._on_cancel: Callable[[], object] = lambda: None
         self._cancellation = Cancellation()  # decides which operations may still begin after a cancel
         self._interruption = Interruption(self._cancellation, self._coroutine_steps)
         self._child_keys = ChildKeys(task.task_id)
@@ -167,6 +168,7 @@ class Context:
                 self._cancelled.set()
         if is_new_request:
             self._interruption.request()
+        self._on_cancel()
 
     @property
     def deadline(self) -> datetime | None:
@@ -590,6 +592,10 @@ class AttemptState:
     def adapt_steps(self, adapt: Callable[[StepFunction], StepFunction]) -> None:
         """Let `adapt` replace the function of each step, after the step's options have been applied to it."""
         self._context._adapt_step = adapt
+
+    def on_cancel(self, callback: Callable[[], object]) -> None:
+        """Call `callback`, in any thread, after each request to stop. It replaces an earlier one."""
+        self._context._on_cancel = callback
 
     def uninterrupted(self) -> AbstractContextManager[None]:
         """Keep a cancel from interrupting an async task during the block."""

@@ -9,7 +9,7 @@ The reconcile functions of a task and of its steps run inside the task's middlew
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from copy import deepcopy
 from dataclasses import replace
 from functools import partial
@@ -71,7 +71,6 @@ _log = logging.getLogger("orbit_sdk.tasks")
 # Values of `ctx.cancel_reason`.
 _LEASE_LOST = "LEASE_LOST"
 _TIMED_OUT = "ATTEMPT_TIMEOUT"
-_TIMEOUT_POLL_SECONDS = 0.1
 # The final state and error of a task that stops for one of these reasons.
 _STOPPED = {"REQUESTED": (TaskState.CANCELED, OrbitTaskCanceled), "DEADLINE": (TaskState.EXPIRED, OrbitTaskExpired)}
 
@@ -291,18 +290,25 @@ async def _until_timeout(call: Awaitable[Any], ctx: Context) -> Any:
     follow_coroutine(ctx)  # If the task hangs, the log shows this coroutine's stack instead of the thread's.
     scope = asyncio.timeout(None)
 
-    async def watch() -> None:
-        while ctx.cancel_reason != _TIMED_OUT:  # noqa: ASYNC110 (another thread sets it)
-            await asyncio.sleep(_TIMEOUT_POLL_SECONDS)
-        scope.reschedule(0)  # A deadline in the past cancels the task at once.
+    loop, state, is_running = asyncio.get_running_loop(), AttemptState(ctx), True
+
+    def cancel_if_timed_out() -> None:
+        if is_running and ctx.cancel_reason == _TIMED_OUT and not scope.expired():
+            scope.reschedule(0)  # A deadline in the past cancels the task at once.
+
+    def check_soon() -> None:
+        with suppress(RuntimeError):  # The task has just ended, and its loop is closed.
+            loop.call_soon_threadsafe(cancel_if_timed_out)
 
     try:
         async with scope:
-            watcher = asyncio.create_task(watch())
+            state.on_cancel(check_soon)
+            cancel_if_timed_out()
             try:
                 return await call
             finally:
-                watcher.cancel()
+                is_running = False
+                state.on_cancel(lambda: None)
     except TimeoutError as error:
         if scope.expired():
             raise Cancelled(_TIMED_OUT) from error

@@ -63,6 +63,22 @@ def test_a_call_from_a_wrong_clock_neither_waits_nor_expires(client: OrbitClient
     assert {entry.created_at for entry in OutboxEntry.objects.all()} == {enqueued_at}
 
 
+class ReadsFromReplica:
+    def db_for_read(self, model: type, **hints: object) -> str:
+        return "replica"  # It is not in DATABASES, so a read from it raises.
+
+
+@pytest.mark.parametrize("writer", WRITERS)
+def test_the_time_of_a_call_is_not_read_from_a_replica(writer: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    if connection.vendor == "mysql":  # MariaDB has RETURNING, and MySQL does not.
+        monkeypatch.setitem(vars(connection.features), "can_return_columns_from_insert", False)
+
+    with override_settings(DATABASE_ROUTERS=[ReadsFromReplica()]), transaction.atomic():
+        enqueued_at = WRITERS[writer]()
+
+    assert {entry.created_at for entry in OutboxEntry.objects.all()} == {enqueued_at}
+
+
 def test_a_relay_with_a_wrong_clock_sends_at_once_and_keeps_the_delay(client: OrbitClient, minutes: int) -> None:
     call("delayed", "main", delay_ms=120_000)
 

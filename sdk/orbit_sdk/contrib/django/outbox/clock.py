@@ -48,3 +48,11 @@ def now_expression(alias: str) -> datetime | Expression:
     """Return the time as a value for a model's field, without a query."""
     sql = now_sql(alias)
     return now(alias) if sql is None else RawSQL(sql, [], DateTimeField())  # noqa: S611 (it has no input)
+
+
+def now_for_insert(alias: str) -> datetime | Expression:
+    """Return the time as a value for a new model. On MySQL, whose INSERT returns no columns, this costs a query.
+
+    Django would otherwise read each such field back at its first use, from a replica if the project has one.
+    """
+    return now_expression(alias) if connections[alias].features.can_return_columns_from_insert else now(alias)

@@ -107,7 +107,7 @@ def get_or_add(
     alias = using or database()
     request = encode_request(task)
     destination = destination_of(backend)
-    entry = new_entry(key, request, sending_priority(task), destination, clock.now_expression(alias), keys_of(task))
+    entry = new_entry(key, request, sending_priority(task), destination, clock.now_for_insert(alias), keys_of(task))
     has_related_rows = needs_related_rows(task)
     with transaction.atomic(using=alias) if has_related_rows else nullcontext():
         if is_new:

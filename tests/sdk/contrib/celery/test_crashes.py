@@ -7,6 +7,7 @@ import pytest
 from tests.sdk.contrib.celery.crashing_project import SETTINGS, TASKS, Driver
 from tests.support.sdk.celery_project import celery_project
 from tests.support.sdk.node_project import SECONDS, execute
+from tests.support.server import free_port
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.database, pytest.mark.each_engine, pytest.mark.timeout(600)]
@@ -358,6 +359,28 @@ def test_a_burst_settles_results_and_leaves_a_restored_retry_to_an_operator(idle
 
     task_id = idle("deliveries_of('restored').get().task_id")
     assert idle.project.rows(f"SELECT state FROM orbit_task WHERE task_id = '{task_id}'") == [("UNKNOWN",)]
+
+
+@pytest.mark.beyond_ci
+def test_retry_on_worker_lost_ends_at_max_retries_if_the_whole_worker_is_killed(tmp_path):
+    with ExitStack() as stack:
+        driver = Driver(celery_project(tmp_path, stack, tasks=TASKS, settings=SETTINGS, database="killed"))
+        driver.project.node["SETTINGS"] |= {"ORBIT_LEASE_MS": 12_000}
+        names = ("lost_0", "lost_1", "late_lost_0")
+        for name in names:
+            driver.send(name, f"{name}.s()", run=["time.sleep(600)"])
+        killed = driver.project.start("killed", "orbit", "--processes", "1", "--concurrency", "3")
+        killed.wait_until_ready()
+        eventually(lambda: all(map(driver.visits, names)), SECONDS, describe=killed.output)
+        killed.process.kill()
+        driver.project.node["BIND"] = f"127.0.0.1:{free_port()}"
+
+        driver.project.start("next").wait_until_ready()
+
+        assert "WorkerLostError" in driver.result("lost_0", "FAILURE")
+        # With `acks_late`, a broker would deliver the task again, which is no retry.
+        assert [driver.result("lost_1"), driver.result("late_lost_0")] == ["value", "value"]
+        assert [driver.visits(name) for name in names] == [1, 2, 2]
 
 
 @pytest.mark.parametrize(("decision", "follower"), [("FAILED", "sent_errback"), ("SUCCEEDED", "plain")])

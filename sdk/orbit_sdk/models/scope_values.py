@@ -39,6 +39,7 @@ class Scope(NamedTuple):
     tenancy: Tenancy | None = None
     default_tenant: str | None = None  # for the calls that are made while the project has activated none
     is_in_shareable_thread: bool = False  # The attempt has started this thread, which may later serve other tasks.
+    celery_id: str | None = None  # of a Celery task in a project with tenants
 
     @property
     def has_outlived_task(self) -> bool:

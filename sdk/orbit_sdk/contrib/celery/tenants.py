@@ -7,7 +7,7 @@ tenant in a header, and activate it in a receiver of `task_prerun`, as tenant-sc
 import logging
 import re
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 
 from celery import Celery, signals, states
@@ -23,6 +23,7 @@ from orbit_sdk.contrib.celery.project import orbit_backend
 from orbit_sdk.contrib.django.defining import tenant_activation, tenants
 from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.models import attempt_scope
 from orbit_sdk.models.tasks import SubmitTask
 
 _log = logging.getLogger("orbit_sdk.celery")
@@ -57,9 +58,22 @@ def owned_by(tenant: str) -> Q:
     return Q(tenant=tenant, tenant__regex=re.escape(tenant))
 
 
-def activated(request: Request, attempt: object = None) -> AbstractContextManager[None]:
-    """Return a context in which the request's tenant is active. `attempt` is the attempt's context, for middleware."""
-    return tenant_activation.activated(orbit_backend().options, of_request(request) or None, attempt)
+def for_result(celery_id: str) -> str | None:
+    """Return the tenant that reads or writes this result. A task keeps its own while it activates other tenants."""
+    scope = attempt_scope.current()
+    if scope.tenancy is not None and scope.celery_id == celery_id:
+        return scope.tenancy.of_task
+    return current_scope().tenant
+
+
+@contextmanager
+def activated(request: Request, attempt: object = None) -> Iterator[None]:
+    """Run the block with the request's tenant. `attempt` is the attempt's context, for middleware."""
+    options = orbit_backend().options
+    with tenant_activation.activated(options, of_request(request) or None, attempt):
+        if options.get("CURRENT_TENANT") is not None:
+            attempt_scope.update(celery_id=request.id)
+        yield
 
 
 @contextmanager

@@ -178,6 +178,14 @@ class TestResults:
             assert web(f"result_after(lambda id: {control})") == "report of acme", control
             assert web(f"state_of_waiting_task_after(lambda id: {control})") == "PENDING", control
 
+    @pytest.mark.parametrize(("tenant", "in_pool"), [(None, False), ("acme", False), (None, True)])
+    def test_a_task_keeps_its_own_result_while_it_activates_another_tenant(self, web, tenant, in_pool):
+        visit = f"finished({tenant!r}, visit_tenants.s(finished({tenant!r}, report.s()), {in_pool}))"
+
+        seen = web(f"read_by_each(lambda id: app.AsyncResult(id).result, {visit})")
+
+        assert seen[1:] == ["None", "['PROGRESS', True, 'PENDING']"]
+
     def test_a_reused_id_belongs_to_its_latest_task(self, web):
         both = "[finished(tenant, report.s().set(task_id='order-8')) for tenant in TENANTS][0]"
 

@@ -18,7 +18,7 @@ from orbit_sdk.contrib.celery.broker import uses_orbit
 from orbit_sdk.contrib.celery.connections import call_anywhere
 from orbit_sdk.contrib.celery.project import orbit_backend
 from orbit_sdk.contrib.celery.storage import result_owners
-from orbit_sdk.contrib.celery.tenants import current_scope
+from orbit_sdk.contrib.celery.tenants import current_scope, for_result
 from orbit_sdk.contrib.django.defining import tenants
 
 type Method = Callable[..., Any]
@@ -61,11 +61,14 @@ def _with_tenants(method: Method, replacement: Method) -> Method:
 
 
 def _hidden_among(celery_ids: Collection[object]) -> set[str]:
-    tenant = current_scope().tenant
-    if tenant is None:
+    if current_scope().tenant is None:
         return set()
     owners = call_anywhere(partial(result_owners.owners_of, [str(celery_id) for celery_id in celery_ids]))
-    return {celery_id for celery_id, of_id in owners.items() if of_id.isdisjoint([tenant, None])}
+    return {celery_id for celery_id, of_id in owners.items() if not _may_read(for_result(celery_id), of_id)}
+
+
+def _may_read(tenant: str | None, owners: set[str | None]) -> bool:
+    return tenant is None or not owners.isdisjoint([tenant, None])
 
 
 def _is_hidden(celery_id: object) -> bool:
@@ -106,7 +109,8 @@ def _save_group(method: Method, backend: Backend, group_id: str, result: Any) ->
 
 
 def _claim(backend: Backend, celery_id: str, state: str | None, forget: Callable[[], None]) -> bool:
-    return call_anywhere(partial(result_owners.claim, backend, str(celery_id), current_scope().tenant, state, forget))
+    tenant = for_result(str(celery_id))
+    return call_anywhere(partial(result_owners.claim, backend, str(celery_id), tenant, state, forget))
 
 
 def _forget(method: Method, backend: Backend, task_id: str) -> Any:

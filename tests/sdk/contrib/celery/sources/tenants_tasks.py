@@ -2,6 +2,7 @@
 # ruff: noqa: F821
 
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 from celery import uuid
@@ -110,6 +111,24 @@ def report(self, *previous, fails=False):
     if fails:
         raise LookupError(f"error of {current_tenant()}")
     return f"report of {current_tenant()}"
+
+
+@shared_task(bind=True, base=AbortableTask)
+def visit_tenants(self, foreign_id, in_pool):
+    """Reports its progress, and checks for an abort, while another tenant is active."""
+    own_id, own_tenant = self.request.id, current_tenant()
+
+    def visit():
+        with use_tenant("globex"):
+            self.update_state(own_id, "PROGRESS")
+            progress = of(own_tenant, lambda: app.AsyncResult(own_id).state)
+            of(own_tenant, lambda: self.AsyncResult(own_id).abort())
+            return [progress, self.is_aborted(task_id=own_id), app.AsyncResult(foreign_id).state]
+
+    if not in_pool:
+        return visit()
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(visit).result()
 
 
 def finished(tenant, canvas):

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from orbit_sdk.contract.outbox.clock import NOW_US_SQL
 from orbit_sdk.worker.databases.session_state import leaves_state
 from tests.sdk.fake_node import FakeNode
 from tests.sdk.worker.awaiting import CROWD, DJANGO, PREFIXES, AwaitingTasks, results_of, serving
@@ -43,6 +44,10 @@ def test_persistent_connections_last_between_async_tasks_unless_they_may_have_st
         'RELEASE SAVEPOINT "s1"',
         "SET LOCAL app.tenant = %s",
         "SELECT pg_advisory_xact_lock(%s)",
+        *(f"SELECT {now}" for now in NOW_US_SQL.values()),  # An `enqueue()` on MySQL reads the clock like this.
+        # Django's TruncQuarter, TruncWeek and difference of two times, on MySQL.
+        "SELECT MAKEDATE(YEAR(`at`), 1) + INTERVAL QUARTER(`at`) QUARTER - INTERVAL 1 QUARTER",
+        "SELECT DATE_SUB(`at`, INTERVAL WEEKDAY(`at`) DAY), TIME_TO_SEC(`a`) * 1000000 + MICROSECOND(`a`)",
     ],
 )
 def test_a_statement_without_lasting_effects(sql: str) -> None:

@@ -34,9 +34,10 @@ _STATELESS_WORDS = frozenset(
     cast char coalesce convert datetime decimal greatest if ifnull least nullif numeric varchar
     abs ceiling exp floor ln log mod pow power rand random round sign sqrt
     char_length chr concat concat_ws instr left length lower lpad ltrim md5 regexp_like repeat replace reverse right
-    rpad rtrim sha2 strpos substring trim unaccent upper
+    rpad rtrim sha2 strpos substr substring trim unaccent upper
     clock_timestamp convert_tz current_timestamp date date_format date_trunc dayofweek extract now statement_timestamp
     time utc_timestamp week weekday yearweek gen_random_uuid uuid uuid_v4 uuid_v7 uuidv4 uuidv7
+    date_sub makedate microsecond quarter time_to_sec timestampdiff year
     array_length json_array json_contains json_contains_path json_extract json_object json_unquote json_value
     jsonb_build_array jsonb_build_object to_jsonb unnest
     phraseto_tsquery plainto_tsquery setweight similarity to_tsquery to_tsvector ts_headline ts_rank

@@ -42,7 +42,11 @@ class Patches:
 
     def _has_passed(self, reached: Collection[str]) -> bool:
         earlier = list(islice(self._journal.done, self._earlier_count))
+        # A wait for a signal may leave no record but the signal. One that precedes the last record shows nothing:
+        # it came early, or its wait is inside a step that this attempt has skipped.
+        has_unreached_signal = False
         for name in reversed(earlier):
+            has_unreached_signal |= name.startswith(SIGNAL_PREFIX) and name not in reached
             is_reached = self._is_reached(name, reached)
             if is_reached is False:
                 return True
@@ -50,10 +54,9 @@ class Patches:
                 if self._has_just_ended(name):
                     return False
                 break
-        # A wait for a signal may leave no record but the signal. One that has come early looks the same, and then the
-        # earlier code is the safe choice.
+        # A later signal may have come early too, but then the earlier code is the safe choice.
         has_run_before = self._task.attempt > 1 or self._task.first_task_id is not None
-        return has_run_before and any(name.startswith(SIGNAL_PREFIX) and name not in reached for name in earlier)
+        return has_run_before and has_unreached_signal
 
     def _is_reached(self, name: str, reached: Collection[str]) -> bool | None:
         """Return None for a record that does not show how far the run had come."""

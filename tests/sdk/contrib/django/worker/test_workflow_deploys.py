@@ -157,6 +157,19 @@ def test_patched_is_true_in_an_old_run_that_has_not_come_so_far_even_with_an_ear
     assert finish(project) == ["check", True]
 
 
+def test_patched_is_true_in_a_new_run_that_has_received_a_signal_inside_a_step(project):
+    def body(context):
+        context.step("first approval", context.wait_for, "first")
+        context.wait_for("second")
+        sent.append(context.patched("check"))
+
+    project.start(body)
+    for signal in ("first", "second"):
+        project.result.signal(signal)
+        project.run(rounds=2)
+    assert (sent, project.outcome) == ([True], "SUCCEEDED")
+
+
 def test_patched_is_false_if_only_a_call_shows_that_the_run_has_passed_it(project):
     send, crash = project.sender(), failing_once()
     project.start(lambda context: (send("welcome"), crash())[1])

@@ -26,7 +26,7 @@ from orbit_sdk.errors import (
     PermissionDenied,
 )
 from orbit_sdk.models.tasks import Accepted, Receipt, SubmitTask
-from orbit_sdk.worker.outcomes import Fail, Suspended, Unknown, report_of_result
+from orbit_sdk.worker.outcomes import Cancelled, Fail, Suspended, Unknown, report_of_result
 from orbit_sdk.worker.project_parts import project_part
 from orbit_sdk.worker.workflows.caller import Caller
 from orbit_sdk.worker.workflows.children import Parent
@@ -156,7 +156,7 @@ def _run_step(records: CompletionRecords, work: AtomicWork, function: Callable[[
         return records.run(work, function)
     except RecordUnavailable, ChildrenDelayed:
         raise
-    except Exception:
+    except Exception, Cancelled:
         if work.ctx.attempt <= 1:
             raise
         last_earlier_token = int(work.ctx.fencing_token) - 1

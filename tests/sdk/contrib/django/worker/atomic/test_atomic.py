@@ -12,7 +12,7 @@ from django.core.checks import run_checks
 from django.db import IntegrityError, connection, transaction
 from django.utils import timezone
 
-from orbit_sdk import App, Config, ConfigError, Done, Fail, OrbitClient, RetryPolicy, Unknown
+from orbit_sdk import App, Cancelled, Config, ConfigError, Done, Fail, OrbitClient, RetryPolicy, Unknown
 from orbit_sdk.contract.limits import STEP_RESULTS_BYTES_MAX, STEP_VALUE_BYTES_MAX
 from orbit_sdk.contrib.django import compat, task
 from orbit_sdk.contrib.django.backend import OrbitBackend
@@ -49,6 +49,8 @@ def write(then="returns"):
     match then:
         case "raises":
             raise LookupError("no such account")
+        case "is canceled":
+            raise Cancelled("REQUESTED")
         case "rolls back":
             transaction.set_rollback(True)
         case "catches":
@@ -238,6 +240,16 @@ def test_an_earlier_attempt_cannot_commit_a_step_that_has_failed_since():
     assert run_handler(handler, "raises", task_id=TASK_ID, attempt=2).error.code == "LookupError"
     assert run_handler(handler, "returns", task_id=TASK_ID, attempt=1).error.code == "ATTEMPT_FENCED"
     assert run_handler(handler, "returns", task_id=TASK_ID, attempt=3).result == "write 0"
+
+
+def test_an_earlier_attempt_cannot_commit_a_step_that_was_canceled_since():
+    def handler(ctx, then):
+        with suppress(Cancelled):
+            return ctx.using(atomic=True).step("debit", write, then)
+
+    run_handler(handler, "is canceled", task_id=TASK_ID, attempt=2)
+    run_handler(handler, "returns", task_id=TASK_ID, attempt=1)
+    assert writes() == 0
 
 
 @pytest.mark.parametrize(

@@ -10,15 +10,16 @@ A nested step's `outer_step` is the step whose function called it.
 
 import re
 import threading
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Any
 
 from orbit_sdk.worker.workflows import step_codec
 from orbit_sdk.worker.workflows.branches import current_task, sibling_tasks
-from orbit_sdk.worker.workflows.exception_records import is_faithful, is_outdated, lacks_class, rebuilt, record_of
+from orbit_sdk.worker.workflows.exception_records import Copies, is_faithful, record_of
 
 
 @dataclass(eq=False)
@@ -35,6 +36,10 @@ class _StepException:
     may_diverge: bool = False  # The copy lacks data, and the task has not continued after it yet.
     led_to_other_work: bool = False  # The task has since done something other than sleep or try the step again.
     led_to_sleep: bool = False  # The task has since slept, before any other work.
+    is_forgotten: bool = False  # It was released, or its outer step has ended.
+
+    def is_settled(self) -> bool:
+        return self.is_recorded and not self.may_diverge and not self.is_commit_outstanding()
 
     def is_commit_outstanding(self) -> bool:
         if self.commit is None:
@@ -46,10 +51,15 @@ class CaughtExceptions:
     def __init__(self, done: Mapping[str, Any], write: Callable[[str, object], Future[None]]) -> None:
         self._done = done
         self._write = write
-        self._raised: list[_StepException] = []
+        # An operation visits only the exceptions that it changes, or its cost would grow with the workflow's length.
+        self._by_outer_step: dict[str | None, list[_StepException]] = defaultdict(list)
+        self._by_error_id: dict[int, list[_StepException]] = defaultdict(list)
+        self._unsettled: list[_StepException] = []  # They may diverge, or their records are not committed yet.
+        self._before_sleep: list[_StepException] = []
+        self._before_other_work: dict[str, list[_StepException]] = defaultdict(list)  # by step
         self._numbers: Counter[str] = Counter()  # how many exceptions of each step this attempt has passed
         self._failures_in_a_row: list[_StepException] = []  # since a step last succeeded
-        self._stand_ins: list[Exception] = []  # copies whose class did not exist
+        self._copies = Copies()
         self._lock = threading.Lock()
 
     def recorded(self, step: str, *, outer_step: str | None, in_branch: Callable[[], bool]) -> Exception | None:
@@ -61,9 +71,7 @@ class CaughtExceptions:
                 if is_released:
                     continue
                 record = step_codec.decode_exception(self._done[name])
-                error = rebuilt(record, step)
-                if lacks_class(error):
-                    self._stand_ins.append(error)
+                error = self._copies.rebuilt(record, step)
                 has_lost_data = not is_faithful(error, record)
                 # A branch's exception may have been recorded only because another branch continued, and never handled.
                 may_diverge = has_lost_data and not in_branch()
@@ -74,7 +82,7 @@ class CaughtExceptions:
     def step_ended(self, step: str, error: Exception | None, *, outer_step: str | None) -> None:
         # The exceptions of inner steps are forgotten, because the task's code sees only this step's outcome.
         with self._lock:
-            self._raised = [raised for raised in self._raised if raised.outer_step != step]
+            self._forget(self._by_outer_step.pop(step, []))
             if error is None:
                 self._failures_in_a_row.clear()
             else:
@@ -86,31 +94,33 @@ class CaughtExceptions:
 
         `step` is the operation's name if it is a step. The caller must first wait for the returned commits.
         """
+        branch = current_task()
         with self._lock:
-            visible = self._visible_to(current_task())
-            for raised in visible:
-                if is_sleep:
-                    if not raised.led_to_other_work:
-                        raised.led_to_sleep = True
-                elif step != raised.step:
-                    raised.led_to_other_work = True
-            return self._record(visible)
+            if is_sleep:
+                for raised in _take_visible(self._before_sleep, branch):
+                    raised.led_to_sleep = not raised.led_to_other_work
+            else:
+                for failed_step in self._before_other_work.keys() - {step}:
+                    for raised in _take_visible(self._before_other_work[failed_step], branch):
+                        raised.led_to_other_work = True
+                    if not self._before_other_work[failed_step]:
+                        del self._before_other_work[failed_step]
+            return self._record(branch)
 
     def task_calls(self, branch: object) -> list[Future[None]]:
         """Like `task_continues`, for a call of another task. That may be only an alert, so it is no other work."""
         with self._lock:
-            return self._record(self._visible_to(branch))
+            return self._record(branch)
 
-    def _visible_to(self, branch: object) -> list[_StepException]:
-        return [raised for raised in self._raised if branch not in raised.siblings]
-
-    def _record(self, caught: list[_StepException]) -> list[Future[None]]:
+    def _record(self, branch: object) -> list[Future[None]]:
+        caught = [raised for raised in self._unsettled if branch not in raised.siblings]
         for raised in caught:
             raised.may_diverge = False
             if not raised.is_recorded:
                 record = step_codec.encode_exception(raised.step, record_of(raised.error))
                 raised.commit = self._write(raised.record_name, record)
                 raised.is_recorded = True
+        self._unsettled = [raised for raised in self._unsettled if not raised.is_settled()]
         return [raised.commit for raised in caught if raised.commit and raised.is_commit_outstanding()]
 
     def records_behind(self, error: BaseException | None) -> list[str]:
@@ -119,21 +129,26 @@ class CaughtExceptions:
             return []
         error_ids = ids_behind(error)
         with self._lock:
-            return sorted(raised.record_name for raised in self._raised if id(raised.error) in error_ids)
+            behind = (raised for error_id in error_ids for raised in self._by_error_id.get(error_id, ()))
+            return sorted(raised.record_name for raised in behind)
 
     def has_outdated_copy(self) -> bool:
         """Whether the class of a copy was created only after the copy, so that an `except` clause has missed it."""
-        return any(map(is_outdated, self._stand_ins))
+        return self._copies.has_outdated()
 
-    @property
-    def errors(self) -> list[Exception]:
-        """The exceptions, listed only so that their frames can be freed after the attempt."""
-        return [raised.error for raised in (*self._raised, *self._failures_in_a_row)]
+    def take_errors(self) -> list[Exception]:
+        """Forget all exceptions after the attempt, and return them, so that their frames can be freed."""
+        with self._lock:
+            errors = [raised.error for raised in chain(*self._by_outer_step.values(), self._failures_in_a_row)]
+            for index in (self._by_outer_step, self._by_error_id, self._before_other_work):
+                index.clear()
+            self._unsettled, self._before_sleep, self._failures_in_a_row = [], [], []
+            return errors
 
     @property
     def diverged_step(self) -> str | None:
         """The step on whose incomplete copy of an exception the task has failed. Read it only after a failure."""
-        for raised in self._raised:
+        for raised in self._unsettled:
             if raised.may_diverge:
                 return raised.step
         return None
@@ -146,6 +161,9 @@ class CaughtExceptions:
         A copy that `may_diverge` stays, because its missing data may have caused `error`.
         """
         with self._lock:
+            candidates = self._by_outer_step.get(outer_step)
+            if not candidates:
+                return []
             cause_ids = _chain(error, "__cause__")
             handled_ids = _chain(error, "__context__")
             # No step has succeeded since these were retried, so their loops have given up.
@@ -158,11 +176,9 @@ class CaughtExceptions:
                     return False
                 return raised.step in abandoned_steps or id(raised.error) in handled_ids
 
-            candidates = [
-                raised for raised in self._raised if raised.outer_step == outer_step and not raised.may_diverge
-            ]
-            released = [raised for raised in candidates if led_to_error(raised)]
-            self._raised = [raised for raised in self._raised if raised not in released]
+            released = [raised for raised in candidates if not raised.may_diverge and led_to_error(raised)]
+            self._forget(released)
+            self._by_outer_step[outer_step] = [raised for raised in candidates if not raised.is_forgotten]
 
             commits = []
             for raised in released:
@@ -171,11 +187,29 @@ class CaughtExceptions:
             return commits
 
     def _add(self, raised: _StepException) -> None:
-        self._raised.append(raised)
+        self._by_outer_step[raised.outer_step].append(raised)
+        self._by_error_id[id(raised.error)].append(raised)
+        self._unsettled.append(raised)
+        self._before_sleep.append(raised)
+        self._before_other_work[raised.step].append(raised)
         self._failures_in_a_row.append(raised)
+
+    def _forget(self, forgotten: list[_StepException]) -> None:
+        for raised in forgotten:
+            raised.is_forgotten = True
+            self._by_error_id[id(raised.error)].remove(raised)
+        if forgotten:
+            self._unsettled = [raised for raised in self._unsettled if not raised.is_forgotten]
 
     def _next_name(self, step: str) -> str:
         return step_codec.exception_name(step, self._numbers[step] + 1)
+
+
+def _take_visible(waiting: list[_StepException], branch: object) -> list[_StepException]:
+    """Remove and return the exceptions that `branch` may have seen. Forgotten ones are only removed."""
+    visible = [raised for raised in waiting if not raised.is_forgotten and branch not in raised.siblings]
+    waiting[:] = [raised for raised in waiting if not raised.is_forgotten and branch in raised.siblings]
+    return visible
 
 
 def _retried_steps(failures: list[_StepException]) -> set[str]:

@@ -123,7 +123,7 @@ class Ending:
     def errors(self) -> list[BaseException]:
         """The steps' exceptions, whose local variables the worker frees after the attempt."""
         endings = (*self.snoozes, self.open_step_error, self.hand_back, self._tries.backoff, self._change)
-        return [error for error in (*self._caught.errors, *self._tries.final_errors, *endings) if error is not None]
+        return [error for error in (*self._caught.take_errors(), *self._tries.final_errors, *endings) if error is not None]
 
     def require_no_wait(self) -> None:
         """Raise for a handler that has returned, although one of its operations has ended the attempt."""

@@ -5,7 +5,7 @@ Pickle would let stored data run code, and fails for the many exceptions whose c
 
 import inspect
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Mapping
 from pkgutil import resolve_name
 from types import SimpleNamespace
 from typing import Any, Final, NotRequired, TypedDict
@@ -19,6 +19,8 @@ _VALUE_LEVEL: Final = 12  # How deeply a value is nested in a `step` message, wi
 _OS_ERROR_FIELDS: Final = ("errno", "strerror", "filename")  # `vars` does not list them
 _STAND_IN: Final = "_orbit_stand_in"  # marks a class that only has the name of a real exception class
 _LACKS_CLASS: Final = "_orbit_lacks_class"  # marks a stand-in that is no subclass of the real class
+
+type _Classes = tuple[type[Exception], ...]
 
 
 class ExceptionRecord(TypedDict):
@@ -53,11 +55,36 @@ def record_of(error: Exception) -> ExceptionRecord:
     )
 
 
-def rebuilt(record: ExceptionRecord, step: str) -> Exception:
+class Copies:
+    """Rebuilds the exceptions of one attempt. A search for a class visits every other, so none is repeated in vain."""
+
+    def __init__(self) -> None:
+        self._found: dict[str, _Classes] = {}
+        self._missing: frozenset[str] = frozenset()  # the classes that did not exist when their copies were made
+
+    def rebuilt(self, record: ExceptionRecord, step: str) -> Exception:
+        error = rebuilt(record, step, self._named)
+        self._missing |= {_path(type(leaf)) for leaf in leaves_of(error) if lacks_class(leaf)}
+        return error
+
+    def _named(self, path: str) -> _Classes:
+        if not self._found.get(path):
+            self._found[path] = _named(path)
+        return self._found[path]
+
+    def has_outdated(self) -> bool:
+        return any(map(_loaded, self._missing))
+
+
+def _named(path: str) -> _Classes:
+    return _loaded(path) or _imported(path)
+
+
+def rebuilt(record: ExceptionRecord, step: str, find: Callable[[str], _Classes] = _named) -> Exception:
     """Return a copy that the same `except` clauses catch, or raise Fail. The class's `__init__` is not called."""
     path, message = record["classes"][0], record["message"]
     is_dynamic = record.get("is_dynamic", "<locals>" in path)
-    kinds = _loaded(path) or (() if is_dynamic else _imported(path))
+    kinds = _loaded(path) if is_dynamic else find(path)
     try:
         if kinds:
             error = _instance(kinds[0], record, step)
@@ -66,8 +93,8 @@ def rebuilt(record: ExceptionRecord, step: str) -> Exception:
             # Either `__str__` needs data that was not recorded, or several classes have this name.
             return _instance(_stand_in(kinds, kinds[0].__module__, kinds[0].__qualname__, message), record, step)
         if is_dynamic:
-            # Only code that has created the class can name it in a clause. `is_outdated` notices if that happens later.
-            bases = next(found for base in record["classes"][1:] if (found := _loaded(base) or _imported(base)))
+            # Only code that has created the class can name it in a clause. `Copies` notices if that happens later.
+            bases = next(found for base in record["classes"][1:] if (found := _named(base)))
             module, _, name = path.rpartition(".")
             return _instance(_stand_in(bases, module, name, message, lacks_class=True), record, step)
     except TypeError as error:
@@ -85,15 +112,18 @@ def lacks_class(error: BaseException) -> bool:
     return any(vars(type(leaf)).get(_LACKS_CLASS) for leaf in leaves_of(error))
 
 
-def is_outdated(error: BaseException) -> bool:
-    return any(lacks_class(leaf) and _loaded(_path(type(leaf))) for leaf in leaves_of(error))
+def _loaded(path: str) -> _Classes:
+    found = []
+    unvisited = [Exception]
+    while unvisited:
+        kind = unvisited.pop()
+        unvisited += reversed(kind.__subclasses__())
+        if path.endswith(kind.__qualname__) and _path(kind) == path and not hasattr(kind, _STAND_IN):
+            found.append(kind)
+    return tuple(dict.fromkeys(found))
 
 
-def _loaded(path: str) -> tuple[type[Exception], ...]:
-    return tuple(dict.fromkeys(kind for kind in _subclasses(Exception) if _path(kind) == path))
-
-
-def _imported(path: str) -> tuple[type[Exception], ...]:
+def _imported(path: str) -> _Classes:
     """Import a class. With `lazy import`, an `except` clause can name one that is not loaded yet."""
     if "__main__" in path.split("."):  # Importing such a module would run a program.
         return ()
@@ -144,13 +174,6 @@ def _stand_in(
     """
     names = {"__module__": module, "__qualname__": name, _STAND_IN: True, _LACKS_CLASS: lacks_class}
     return type(name.rpartition(".")[2], kinds, {**names, "__str__": lambda self: message})
-
-
-def _subclasses(kind: type[Exception]) -> Iterator[type[Exception]]:
-    if _STAND_IN not in vars(kind):
-        yield kind
-        for subclass in kind.__subclasses__():
-            yield from _subclasses(subclass)
 
 
 def _path(kind: type) -> str:

@@ -33,6 +33,7 @@ from orbit_sdk.worker.session.attempts import Attempt, StepReport
 from orbit_sdk.worker.session.lease_clock import LeaseClock, elapsed
 from orbit_sdk.worker.session.messages import Profile
 from orbit_sdk.worker.session.protocol import WorkerProtocol
+from orbit_sdk.worker.workflows.cancellation import Cancellation
 from orbit_sdk.worker.workflows.interruption import interrupts_itself
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
 from orbit_sdk.worker.workflows.steps import Steps
@@ -217,7 +218,7 @@ class ContextFactory:
                 in_coroutine=handler.run_in is RunIn.COROUTINE,
                 now=self._now,
                 numbers=self._numbers,
-                should_hand_back=partial(self._should_hand_back, context),
+                should_hand_back=partial(self._should_hand_back, context.task, context._cancellation),
             )
         return context
 
@@ -226,11 +227,11 @@ class ContextFactory:
     def _now(self) -> datetime:
         return datetime.fromtimestamp(self._leases.server_time(elapsed()), UTC)
 
-    def _should_hand_back(self, context: Context) -> bool:
+    def _should_hand_back(self, task: OfferedTask, cancellation: Cancellation) -> bool:
         # A hand-back would end a canceled task for good, although it may still have work to undo.
-        if context.cancel_reason is not None:
+        if cancellation.reason is not None:
             return False
-        return self._stopping.should_hand_back(elapsed(), has_resource_key=context.task.resource_key is not None)
+        return self._stopping.should_hand_back(elapsed(), has_resource_key=task.resource_key is not None)
 
 
 class Inbox:

@@ -95,7 +95,6 @@ class Context:
         self._coroutine_steps = CoroutineSteps()
         # The functions that convert children's results, by handler and version.
         self._result_readers: dict[tuple[str, str], Callable[[Any], Any]] = {}
-        self._cancel_reason: str | None = None
         self._cancelled: threading.Event | None = None  # created by the first `wait_cancelled`
         self._on_cancel: Callable[[], object] = lambda: None
         self._cancellation = Cancellation()  # decides which operations may still begin after a cancel
@@ -130,12 +129,12 @@ class Context:
         Code that has seen a cancellation here may still begin steps and child tasks, to undo its work.
         """
         self._cancellation.notice()
-        return self._cancel_reason is not None
+        return self._cancellation.reason is not None
 
     @property
     def cancel_reason(self) -> str | None:
         """REQUESTED, DEADLINE, ATTEMPT_TIMEOUT, LEASE_LOST (the task may be running elsewhere), or None."""
-        return self._cancel_reason
+        return self._cancellation.reason
 
     def check_cancelled(self) -> bool:
         """Whether the attempt should stop; `cancelled` as a method."""
@@ -143,16 +142,16 @@ class Context:
 
     def raise_if_cancelled(self) -> None:
         """Raise Cancelled if the attempt should stop. The attempt is then reported as CANCELED."""
-        if self._cancel_reason is not None:
+        if self._cancellation.reason is not None:
             self._cancellation.has_noticed = True
-            raise Cancelled(self._cancel_reason)
+            raise Cancelled(self._cancellation.reason)
 
     def wait_cancelled(self, timeout: float | None = None) -> bool:
         """Sleep for up to `timeout` seconds, returning early if the attempt should stop."""
         with self._lock:
             if self._cancelled is None:
                 self._cancelled = threading.Event()
-                if self._cancel_reason is not None:
+                if self._cancellation.reason is not None:
                     self._cancelled.set()
         return self._cancelled.wait(timeout)
 
@@ -162,8 +161,8 @@ class Context:
             is_new_request = reason == REQUESTED and not self._cancellation.is_requested
             self._cancellation.is_requested |= reason == REQUESTED
             self._cancellation.has_lost_lease |= reason == "LEASE_LOST"
-            if self._cancel_reason is None or reason == "LEASE_LOST":
-                self._cancel_reason = reason
+            if self._cancellation.reason is None or reason == "LEASE_LOST":
+                self._cancellation.reason = reason
             if self._cancelled is not None:
                 self._cancelled.set()
         if is_new_request:
@@ -299,7 +298,7 @@ class Context:
     def _may_run_at(self, moment: datetime) -> bool:
         """Whether a step may be retried at `moment`. If not, the task gets its exception, and can still clean up."""
         is_in_time = self.task.deadline_at is None or moment < self.task.deadline_at
-        return is_in_time and self._may_retry and self._cancel_reason not in ("REQUESTED", "DEADLINE")
+        return is_in_time and self._may_retry and self._cancellation.reason not in ("REQUESTED", "DEADLINE")
 
     def sleep(self, name: str, duration: float | timedelta) -> Any:
         """Suspend the task for a duration (seconds or a timedelta) without holding a worker slot.
@@ -419,7 +418,7 @@ class Context:
             raise not_gathered("the task", child)
 
     def _forgotten_child(self, step: str | None) -> SubmitTask | None:
-        children = self._ungathered.described_in(step) if self._cancel_reason is None else []
+        children = self._ungathered.described_in(step) if self._cancellation.reason is None else []
         skipped = self._steps.skipped_gathers() if children and self._steps is not None else []
         if skipped:  # They may have been gathered inside a step.
             publisher = self._require_publisher()

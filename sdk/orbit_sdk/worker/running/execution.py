@@ -140,7 +140,7 @@ class _Finisher:
         report = self._with_undoing(report)
         self.announce(lambda: report)
         steps = self.context._steps
-        step_errors = () if steps is None else steps.ending.errors
+        step_errors = () if steps is None else steps.ending.close()
         # The context keeps the IdempotencyConflict errors of `ctx.publish` and those of steps, so they are freed too.
         release_locals(*errors, *self.context._conflicts, *step_errors, keep=self.outer_error)
         return report

@@ -137,6 +137,11 @@ class CallRecords:
         """Note a call that handles an exception which no step has raised, and which is therefore not recorded."""
         self._handlers.append((call_id, handled))
 
+    def take_handled_errors(self) -> list[BaseException]:
+        with self.lock:
+            handlers, self._handlers = self._handlers, []
+        return [handled for _call_id, handled in handlers]
+
     def release_handlers(self, has_ended_attempt: Callable[[BaseException], bool]) -> list[Future[None]]:
         """Record that later attempts need not repeat the calls that only handled this attempt's failure."""
         with self.lock:

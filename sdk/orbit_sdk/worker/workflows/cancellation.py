@@ -31,6 +31,7 @@ class Cancellation:
     """Records whether one attempt was canceled, and how its code has reacted."""
 
     def __init__(self) -> None:
+        self.reason: str | None = None  # why the attempt should stop, which may also be a timeout or a lost lease
         self.is_requested = False
         self.has_lost_lease = False
         self.has_noticed = False  # The task's code has asked, and has learned of the cancel.

@@ -43,6 +43,7 @@ class Ending:
         self._tries = tries
         self._caught = caught
         self._calls = calls
+        self.has_ended = False  # The attempt has its outcome, although a branch may still run.
         self.open_step_error: Unknown | None = None  # what a once step raised when it stayed open
         self.hand_back: Suspended | None = None
         self.snoozes: list[Snooze] = []
@@ -119,11 +120,15 @@ class Ending:
             return None  # A snooze must not hide an unknown outcome.
         return prevailing_snooze(self.snoozes)
 
-    @property
-    def errors(self) -> list[BaseException]:
-        """The steps' exceptions, whose local variables the worker frees after the attempt."""
+    def close(self) -> list[BaseException]:
+        """End the attempt, and return the steps' exceptions, whose local variables the worker then frees.
+
+        The caught ones are forgotten. Their frames refer to the context, so they would keep its records in memory.
+        """
+        self.has_ended = True
         endings = (*self.snoozes, self.open_step_error, self.hand_back, self._tries.backoff, self._change)
-        return [error for error in (*self._caught.take_errors(), *self._tries.final_errors, *endings) if error is not None]
+        caught = (*self._caught.take_errors(), *self._calls.take_handled_errors(), *self._tries.final_errors)
+        return [error for error in (*caught, *endings) if error is not None]
 
     def require_no_wait(self) -> None:
         """Raise for a handler that has returned, although one of its operations has ended the attempt."""

@@ -6,6 +6,7 @@ A key comes from the call's number in a *series* of like calls. Stored keys depe
 - In a step or a branch, the arguments must be equal too. A step that runs again may find other work left to do, and the
   order of branches depends on timing.
 - Calls that handle an exception or a cancel are counted apart, because only some attempts make them.
+- After a timeout or a lost lease, the arguments must be equal too, because Orbit may record nothing more.
 
 Between steps, a call is also recorded (`call_records.py`). If the workflow cancels a call's task and then repeats the
 call, it gets the next *generation* of its key, and so a new task.
@@ -16,6 +17,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -103,7 +105,7 @@ class Enqueues:
         self.steps = steps
         self.coroutines = coroutines
         self.is_first_attempt = ctx.attempt == 1 and ctx.task.first_task_id is None
-        self._ctx = ctx
+        self._is_sensitive = ctx.task.sensitive
         self._cancellation = cancellation
         self._records = steps.calls
         self._outer_exception = sys.exception()  # A test may run the workflow while it handles one.
@@ -186,9 +188,12 @@ class Enqueues:
         # After a deploy has renamed the task, its series continues under the former name.
         name = next((name for name, series in series_by_name.items() if self._records.has_series(series)), call.task)
         arguments = self.keys.id_of(comparable([call.args, call.kwargs, self.keys.other_tenant(call)]))[:16]
-        place = digest(self.steps.exception_records(position.handled) or [position.follows])
-        shown = HIDDEN if call.is_sensitive or self._ctx.task.sensitive else shown_arguments(call)
+        shown = HIDDEN if call.is_sensitive or self._is_sensitive else shown_arguments(call)
+        place = self._place_of(position)
         return name, CallRecord("", series_by_name[name], arguments, place, shown, lineage_of(position.task))
+
+    def _place_of(self, position: _Position) -> str:
+        return digest(self.steps.exception_records(position.handled) or [position.follows])
 
     def _by_number(self, call: Call, position: _Position) -> CallRecord:
         name, record = self._describe(call, position)
@@ -251,22 +256,48 @@ class Enqueues:
             if (error := self.change_of(call, record)) is not None:
                 raise error
 
+    def before_call(self, position: _Position) -> None:
+        self.steps.ending.raise_if_ending()
+        self.steps.ending.raise_if_suspended(position.handled, position.check)
+        self._commit(partial(self.steps.record_caught, position.task), position)
+
     def record(self, records: Sequence[CallRecord], position: _Position) -> None:
-        for commit in self._records.write(records):
-            commit.result()
         if records:
+            self._commit(partial(self._records.write, records), position)
             position.check.before_new_work()  # Orbit's answer may have told of a cancel.
 
-    def key_without_lease(self, call: Call, position: _Position) -> str:
-        """Return a key that no other call can have, for a call that cannot be recorded."""
-        series = ("without a lease", call.task, comparable([call.args, call.kwargs, self.keys.other_tenant(call)]))
-        with self.lock:
-            return call.key or self.keys.key(self.keys.next_id((*series, *position.circumstances), self._counts))
+    def _commit(self, write: Callable[[], list[Future[None]]], position: _Position) -> None:
+        """Write records before a call. Some calls are made without them, because there may be no later attempt.
 
-    def cancel[T](self, send: Callable[[], T], target: str, *, is_tag: bool) -> T | None:
-        """Cancel between steps. A tag is canceled only once, or each attempt would cancel the calls made since."""
+        Those are the calls of an exception's handler, which may undo work, and of a branch that outlives its attempt.
+        They keep their keys, so a later attempt repeats none.
+        """
+        ending = self.steps.ending
+        try:
+            for commit in () if ending.has_ended else write():
+                commit.result()
+        except Cancelled:
+            if position.check.refuses or (position.handled is None and not ending.has_ended):
+                raise
+
+    def handles_stop(self, position: _Position) -> bool:
+        """Whether the call handles a timeout or a lost lease, which no later attempt will repeat."""
+        if self._cancellation.is_requested:
+            return False
+        is_interrupted = isinstance(position.handled, asyncio.CancelledError) and self._cancellation.reason is not None
+        return is_interrupted or isinstance(position.handled, Cancelled)
+
+    def key_after_stop(self, call: Call) -> str:
+        series = ("after a stop", call.task, comparable([call.args, call.kwargs, self.keys.other_tenant(call)]))
         with self.lock:
-            cancel_id = self.keys.next_id(("cancel", target, is_tag), self._counts)
+            return call.key or self.keys.key(self.keys.next_id(series, self._counts))
+
+    def cancel[T](self, send: Callable[[], T], target: str, position: _Position, *, is_tag: bool) -> T | None:
+        """Cancel between steps. A tag is canceled only once, or each attempt would cancel the calls made since."""
+        # Only some attempts run a handler, so its cancel must not stand for that of another place or failure.
+        place = None if position.handled is None else self._place_of(position)
+        with self.lock:
+            cancel_id = self.keys.next_id(("cancel", target, is_tag, *position.circumstances, place), self._counts)
             self._records.reach(CallRecord(cancel_id))
         if self._records.is_from_earlier_attempt(cancel_id):
             return None if is_tag else send()
@@ -308,18 +339,15 @@ class BetweenSteps(_Caller):
     step = None
 
     def key_for(self, call: Call) -> str:
-        position, steps = self._position(), self.enqueues.steps
-        try:
-            drive(steps.before_call(position.handled, position.check, position.task), perform)
-            key, records = self._identify(call, position)
-            if self.batch is None:
-                self.enqueues.record(records, position)
-            else:
-                self.batch.extend(records)
-        except Cancelled:
-            if not _outlasts_lease(position):
-                raise
-            return self.enqueues.key_without_lease(call, position)
+        position = self._position()
+        self.enqueues.before_call(position)
+        if self.enqueues.handles_stop(position):
+            return self.enqueues.key_after_stop(call)
+        key, records = self._identify(call, position)
+        if self.batch is None:
+            self.enqueues.record(records, position)
+        else:
+            self.batch.extend(records)
         return key
 
     def _identify(self, call: Call, position: _Position) -> tuple[str, list[CallRecord]]:
@@ -344,11 +372,7 @@ class BetweenSteps(_Caller):
         batch: list[CallRecord] = []
         with workflow_calls.made_by(replace(self, batch=batch)):
             yield
-        try:
-            self.enqueues.record(batch, position)
-        except Cancelled:
-            if not _outlasts_lease(position):
-                raise
+        self.enqueues.record(batch, position)
 
     async def from_coroutine[T](self, call: Callable[[], Awaitable[T]]) -> T:
         position = self.enqueues.position()
@@ -366,7 +390,7 @@ class BetweenSteps(_Caller):
 
     def cancel[T](self, send: Callable[[], T], *, target: str, is_tag: bool) -> T | None:
         self.check()
-        return self.enqueues.cancel(send, target, is_tag=is_tag)
+        return self.enqueues.cancel(send, target, self._position(), is_tag=is_tag)
 
 
 @dataclass(frozen=True)
@@ -419,11 +443,6 @@ class InStep(_Caller):
 def _is_canceled(call: Call, key: str) -> bool:
     earlier = call.find(key)
     return earlier is not None and earlier.is_canceled
-
-
-def _outlasts_lease(position: _Position) -> bool:
-    """Whether a call is made although Orbit records nothing more, as when it undoes work after a timeout."""
-    return position.handled is not None and not position.check.refuses
 
 
 def _changed(call: Call, earlier: CallRecord, current: CallRecord) -> Fail:

@@ -160,11 +160,9 @@ class Steps:
         if not self.may_be_in_step and not has_own_transaction():
             yield from self.calls.write_cancels()
 
-    def before_call(self, handled: BaseException | None, check: CancelCheck, branch: object) -> Work:
-        """Like `move_on`, for the call of another task. The arguments describe the code that makes it."""
-        self.ending.raise_if_ending()
-        self.ending.raise_if_suspended(handled, check)
-        yield from self._caught.task_calls(branch)
+    def record_caught(self, branch: object) -> list[Future[None]]:
+        """Record the exceptions that `branch` has caught, before it calls another task."""
+        return self._caught.task_calls(branch)
 
     def exception_records(self, handled: BaseException | None) -> list[str]:
         return self._caught.records_behind(handled)

@@ -327,7 +327,7 @@ class FailoverChecks(unittest.TestCase):
             self.skipTest("a pool has its own timeout")
         self.database["PORT"] = self.enterContext(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
         context = new_context()
-        context._cancel_reason = "REQUESTED"
+        context._cancellation.reason = "REQUESTED"
         self.assertRaises(Error, self.slot, write, context)
 
     def test_atomic_work_waits_instead_of_failing(self) -> None:

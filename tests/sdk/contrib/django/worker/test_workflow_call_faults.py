@@ -548,6 +548,25 @@ def test_a_resumed_workflow_does_not_cancel_a_newer_reminder(project):
     assert sent == ["moved"]
 
 
+@pytest.mark.parametrize("fails_again", [False, True])
+def test_the_cancel_of_a_failed_attempt_does_not_stand_for_a_later_one(project, fails_again):
+    send, failure = project.sender(), failing_once()
+
+    def body(context):
+        try:
+            context.step("load", failure)
+            send.tomorrow("reminder", tags="reminder")
+            context.step("answer", int, "no" if fails_again else "1")
+        finally:
+            cancel_tag("reminder")
+            context.step("clean up", int)
+
+    project.start(body, retry=2)
+    project.run()
+    project.run(rounds=2, seconds=86_400)
+    assert sent == []
+
+
 @pytest.mark.parametrize("options", [{"unique": True}, {"debounce": Debounce("index", 0.1)}])
 def test_a_step_that_runs_again_refreshes_the_index_again(project, options):
     send, failure = project.sender(**options), failing_once()

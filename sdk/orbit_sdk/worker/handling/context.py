@@ -374,7 +374,7 @@ class Context:
             result = await (handler if self._steps is None else self._steps.await_handler(handler))
         except BaseException as error:
             if isinstance(error, Suspended):
-                await asyncio.sleep(0)  # The branches that were gathered with one that already waits have yet to begin.
+                await self._let_branches_begin()
             await self.steps_ended()
             if self._steps is None:
                 raise
@@ -400,6 +400,15 @@ class Context:
         if not were_awaited:
             raise Fail("NOT_AWAITED", "the task returned without awaiting a step or a wait: add `await`")
         return result
+
+    async def _let_branches_begin(self) -> None:
+        """Yield once, because the branches that were gathered with one that already waits have yet to begin."""
+        try:
+            await asyncio.sleep(0)
+        except asyncio.CancelledError:
+            # A hand-back cancels the handler, and a TaskGroup that raises its own error repeats that cancel here.
+            if self._require_steps().ending.hand_back is None:
+                raise
 
     async def steps_ended(self) -> bool:
         """Wait for steps that outlive a coroutine handler, because only this attempt can record them.

@@ -57,6 +57,8 @@ RECONCILE_CALL_BYTES_MAX = 64 * KIB
 # Steps and signals.
 SIGNAL_PREFIX = "signal:"  # marks the step names under which signals are stored
 CALLS_PREFIX = "orbit:calls:"  # marks the step names under which a workflow's calls of other tasks are stored
+# These begin the names of the records that an atomic step writes before its transaction, and after a rollback.
+ATOMIC_BEGUN_PREFIX, ATOMIC_UNDONE_PREFIX = f"{CALLS_PREFIX}begun ", f"{CALLS_PREFIX}undone "
 SIGNAL_NAME_LENGTH_MAX = NAME_LENGTH_MAX - len(SIGNAL_PREFIX)
 WAIT_SIGNALS_MAX = 16  # that one wait may name
 SIGNAL_PAYLOAD_BYTES_MAX = 64 * KIB

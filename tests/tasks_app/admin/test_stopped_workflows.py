@@ -2,12 +2,16 @@
 
 import html
 import re
+from concurrent.futures import Future
+from contextlib import suppress
 
 import pytest
 
 from orbit_sdk import FailedPrecondition
 from orbit_sdk.cli.invocation import Invocation
 from orbit_sdk.cli.root import run
+from orbit_sdk.encoding.jsoncodec import Numbers
+from orbit_sdk.worker.workflows.journal import Journal
 from tasks_app.contract.limits import EndingKind
 from tasks_app.domain import deletion
 from tasks_app.domain.alerts import problems
@@ -63,6 +67,25 @@ def test_only_a_step_with_a_lasting_effect_counts(world: World, kind, count):
     f.cancel(world.tenant, waiting(world, kind))
     assert (len(listed(world)), attention.stopped_workflows().count) == (count, count)
     assert attention.stopped_workflows(frozenset({"another application"})).count == 0
+
+
+@pytest.mark.each_engine
+@pytest.mark.parametrize(("ending", "count"), [("commits", 1), ("rolls back", 0)])
+def test_an_atomic_step_counts_even_if_its_worker_dies_before_the_report(world: World, ending, count):
+    offer = f.running(world.tenant, retry=f.SAFE)
+
+    def report(name, event, text, wait=None, *, is_atomic=False):
+        f.step(offer, name, result=text)
+        committed = Future()
+        committed.set_result(None)
+        return committed
+
+    with suppress(ValueError), Journal({}, report, Numbers.EXACT).announcing_commit():
+        if ending == "rolls back":
+            raise ValueError
+    f.cancel(world.tenant, offer)
+    f.lose(offer)
+    assert (task(f.id_of(offer)).state, len(listed(world))) == ("CANCELED", count)
 
 
 @pytest.mark.parametrize("ending", ["canceled", "undone", "waits", "lost"])

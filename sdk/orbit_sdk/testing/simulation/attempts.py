@@ -109,8 +109,9 @@ class LocalAttempt:
 
         For DONE, `result` is the step's result. For BEGUN, it declares the step's reconcile function.
         """
+        self.has_lasting_step |= is_atomic and not self.has_crashed  # A server has learned of it before its commit.
         self._crash_if(event == "DONE" and self._crash_at == (name, "report"))
-        self.has_lasting_step |= event == "DONE" and (is_atomic or name == self.open_step)
+        self.has_lasting_step |= event == "DONE" and name == self.open_step
         if event == "BEGUN":
             self.open_step = name
             self.step_reconcile = result

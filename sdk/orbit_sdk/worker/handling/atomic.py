@@ -134,10 +134,11 @@ def atomic_step(
             result = function(*args, **kwargs)
             return _encoded_for_step(steps, name, store(result))
 
-        try:
-            text = _run_step(records, work, call)
-        except (RecordUnavailable, ChildrenDelayed) as error:
-            raise steps.suspended_until(_postpone(ctx, error)) from error
+        with steps.announcing_commit():
+            try:
+                text = _run_step(records, work, call)
+            except (RecordUnavailable, ChildrenDelayed) as error:
+                raise steps.suspended_until(_postpone(ctx, error)) from error
         return decode(text, numbers=Numbers.LITERAL)
 
     async def run_in_thread(*args: object, **kwargs: object) -> object:

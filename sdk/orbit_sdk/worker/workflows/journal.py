@@ -4,6 +4,7 @@ The journal keeps count of the records, so that a limit is reported before the w
 step's function (`room_for_step`), or the children of a gather or the commit of an atomic step (`require_room`).
 """
 
+import secrets
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
@@ -11,6 +12,8 @@ from contextlib import contextmanager
 from typing import Any, Protocol
 
 from orbit_sdk.contract.limits import (
+    ATOMIC_BEGUN_PREFIX,
+    ATOMIC_UNDONE_PREFIX,
     CALLS_PREFIX,
     SIGNAL_PREFIX,
     STEP_OVERRUN_BYTES_MAX,
@@ -20,7 +23,7 @@ from orbit_sdk.contract.limits import (
 )
 from orbit_sdk.encoding.jsoncodec import Numbers, encode_text
 from orbit_sdk.encoding.values import marked
-from orbit_sdk.worker.outcomes import STEP_CHANGED, Fail
+from orbit_sdk.worker.outcomes import STEP_CHANGED, Cancelled, Fail
 from orbit_sdk.worker.workflows import step_codec
 from orbit_sdk.worker.workflows.records import Record, RecordValues, size_of
 from orbit_sdk.worker.workflows.work import Work
@@ -47,6 +50,7 @@ class Journal:
         # Earlier attempts have left records and this one has added none, so it may still be repeating their path.
         self.is_resuming = bool(recorded)
         self._report = report
+        self._has_atomic_record = False
         self.atomic_names: set[str] = set()  # the steps that run in a transaction
         self._last_number = max((record.number for record in recorded.values()), default=0)
         self._lock = threading.Lock()
@@ -114,6 +118,24 @@ class Journal:
         """Write a record without waiting for it, and without adding it to `done`. Only later attempts read it."""
         text = _encoded(value)
         return self._write(name, text, size_of(text.encode()))
+
+    @contextmanager
+    def announcing_commit(self) -> Iterator[None]:
+        """Tell Orbit of a transaction whose worker may die before it records the step, in case a cancel follows.
+
+        That is needless once an atomic step has a record, because the task then counts as half done anyway.
+        """
+        if self._has_atomic_record or any(name in self._records for name in self.atomic_names.copy()):
+            self._has_atomic_record = True
+            yield
+            return
+        token = secrets.token_hex(8)
+        self.send(ATOMIC_BEGUN_PREFIX + token, {}).result()
+        try:
+            yield
+        except Exception, Cancelled:
+            self.send(ATOMIC_UNDONE_PREFIX + token, {}).result()
+            raise
 
     def result_of(self, name: str) -> Any:
         """Return a step's recorded result. Fail if the record belongs to a wait."""

@@ -92,6 +92,7 @@ class Steps:
         self._signals = SignalWaits(self._journal, self._waits, now)
         self.tries = Tries(self._journal, now)
         self.done = self._journal.done
+        self.announcing_commit = self._journal.announcing_commit
         self.require_room = self._journal.require_room
         self._report = report
         self.place = Place(in_coroutine=in_coroutine)

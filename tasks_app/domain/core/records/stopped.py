@@ -12,6 +12,7 @@ from typing import Final
 
 from django.db.models import Exists, OuterRef, Q, QuerySet
 
+from tasks_app.contract.limits import ATOMIC_BEGUN_PREFIX, ATOMIC_UNDONE_PREFIX
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.index_hints import with_ids
@@ -41,6 +42,11 @@ def record_statement(tx: Tx, task_ids: Collection[str]) -> Query:
         f"SELECT 1 FROM orbit_step s{tx.dialect.force_index('step_in_order')} WHERE s.task_id = t.task_id"
         " AND s.state <> 'UNDONE' AND (s.begun_at IS NOT NULL OR s.is_atomic IS NOT NULL) LIMIT 1"
     )
+    # An atomic step may have committed without a record, if its worker died just afterwards.
+    unreported_commits = (
+        "SELECT SUM(CASE WHEN s.name LIKE %s THEN 1 WHEN s.name LIKE %s THEN -1 ELSE 0 END)"
+        f" FROM orbit_step s{tx.dialect.force_index('step_in_order')} WHERE s.task_id = t.task_id"
+    )
     watch = (
         "SELECT 1 FROM orbit_handler h JOIN orbit_failure_watch w ON w.handler = h.handler"
         " AND w.namespace_id = h.namespace_id WHERE h.handler_ref = t.handler_ref AND w.expires_at > %s"
@@ -48,9 +54,10 @@ def record_statement(tx: Tx, task_ids: Collection[str]) -> Query:
     sql = (
         "INSERT INTO orbit_stopped_workflow (task_id, namespace_id) SELECT t.task_id, t.namespace_id"
         f" FROM orbit_task t{tx.dialect.force_primary_key()} WHERE t.task_id IN ({dialect.placeholders(task_ids)})"
-        f" AND t.superseded_by IS NULL AND ({lasting_step}) IS NOT NULL AND ({watch}) IS NULL"
+        f" AND t.superseded_by IS NULL AND (({lasting_step}) IS NOT NULL OR ({unreported_commits}) > 0)"
+        f" AND ({watch}) IS NULL"
     )
-    return sql, [*sorted(task_ids), tx.now_us]
+    return sql, [*sorted(task_ids), f"{ATOMIC_BEGUN_PREFIX}%", f"{ATOMIC_UNDONE_PREFIX}%", tx.now_us]
 
 
 def forget_statement(tx: Tx, task_id: str) -> Query:

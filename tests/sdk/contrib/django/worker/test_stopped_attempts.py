@@ -73,6 +73,23 @@ def test_each_stopped_attempt_undoes_its_own_work_and_repeats_no_equal_call(proj
     assert (sent, project.outcome) == (["release 1", "refund", "release 2"], "SUCCEEDED")
 
 
+@pytest.mark.parametrize("reason", ["ATTEMPT_TIMEOUT", "LEASE_LOST"])
+def test_a_call_after_a_noticed_stop_is_made_and_takes_no_other_calls_place(project, reason):
+    send = project.sender()
+
+    def body(context):
+        if context.attempt == 1:
+            stop(context, reason)
+        if context.cancelled:
+            send("stopped")
+            raise ConnectionError
+        send("shipped")
+
+    project.start(body)
+    project.run()
+    assert (sent, project.outcome) == (["stopped", "shipped"], "SUCCEEDED")
+
+
 def test_a_workflow_without_a_lease_makes_no_regular_call(project):
     send = project.sender()
     project.start(lambda context: (stop(context, "LEASE_LOST"), send("ship"))[0])

@@ -36,6 +36,7 @@ class Scope(NamedTuple):
     workflow_caller: Any = None  # derives the keys of a workflow's calls
     follows: str = ""  # the name of the last step or wait that this branch of a workflow has begun
     is_suspended: bool = False  # This branch has received the exception of a wait.
+    has_seen_stop: bool = False  # This branch has found `ctx.cancelled` to be true.
     tenancy: Tenancy | None = None
     default_tenant: str | None = None  # for the calls that are made while the project has activated none
     is_in_shareable_thread: bool = False  # The attempt has started this thread, which may later serve other tasks.

@@ -25,7 +25,7 @@ from orbit_sdk.contract.limits import PROGRESS_MESSAGE_LENGTH_MAX
 from orbit_sdk.encoding.names import result_id_field
 from orbit_sdk.encoding.text_forms import seconds_of
 from orbit_sdk.errors import ConfigError, IdempotencyConflict, InvalidRequest, WaitTimeout
-from orbit_sdk.models import workflow_calls
+from orbit_sdk.models import attempt_scope, workflow_calls
 from orbit_sdk.models.tasks import Accepted, RetryPolicy, SubmitTask, checked_retry
 from orbit_sdk.worker.databases.django_connections import is_in_a_django_project
 from orbit_sdk.worker.handling.atomic import atomic_step
@@ -129,7 +129,11 @@ class Context:
         Code that has seen a cancellation here may still begin steps and child tasks, to undo its work.
         """
         self._cancellation.notice()
-        return self._cancellation.reason is not None
+        if self._cancellation.reason is None:
+            return False
+        if workflow_calls.current() is not None:
+            attempt_scope.update(has_seen_stop=True)
+        return True
 
     @property
     def cancel_reason(self) -> str | None:

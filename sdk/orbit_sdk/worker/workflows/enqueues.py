@@ -285,7 +285,7 @@ class Enqueues:
         if self._cancellation.is_requested:
             return False
         is_interrupted = isinstance(position.handled, asyncio.CancelledError) and self._cancellation.reason is not None
-        return is_interrupted or isinstance(position.handled, Cancelled)
+        return is_interrupted or isinstance(position.handled, Cancelled) or attempt_scope.current().has_seen_stop
 
     def key_after_stop(self, call: Call) -> str:
         series = ("after a stop", call.task, comparable([call.args, call.kwargs, self.keys.other_tenant(call)]))

@@ -4,7 +4,6 @@ import pytest
 from django.contrib.auth.models import Group
 
 from orbit_sdk import Cancelled, FailedPrecondition, InvalidArgument
-from orbit_sdk.contract.limits import ATOMIC_BEGUN_PREFIX
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.defining import payloads
 from tests.sdk.contrib.django.worker.test_workflow_call_faults import project as project
@@ -52,10 +51,9 @@ def test_an_account_that_is_emptied_and_unpaid_is_listed_until_a_replay_pays(pro
 
 def test_an_account_is_listed_if_its_worker_dies_just_after_the_commit(project):
     project.orbit.die_before_report("empty")
-    project.start(lambda context: context.using(atomic=True).step("empty", lambda: Group.objects.create(name="x").name))
-    project.cancel()
-    assert (Group.objects.count(), project.outcome, stopped(project)) == (1, "CANCELED", [project.task.task_id])
-    assert any(name.startswith(ATOMIC_BEGUN_PREFIX) for name in project.orbit.store.tasks[project.task.task_id].steps)
+    project.start(closing(project))
+    assert Group.objects.filter(name="emptied").count() == 1
+    assert (project.outcome, stopped(project)) == ("CANCELED", [project.task.task_id])
 
 
 def test_a_workflow_that_has_undone_its_work_is_not_listed(project):

@@ -396,11 +396,12 @@ class Context:
 
     @contextmanager
     def _noting_interruption(self, run):
-        """A step can be interrupted although its function has returned."""
+        """A step can be interrupted although its function has returned, or just before its thread calls it."""
         try:
             yield
         except BaseException as error:
-            if not isinstance(error, Exception) and run in self._worker.unrecorded.values():
+            is_recorded = run in self._worker.history.runs and run not in self._worker.unrecorded.values()
+            if not isinstance(error, Exception) and not is_recorded:
                 run.is_interrupted = True
             raise
 

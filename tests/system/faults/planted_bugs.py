@@ -268,9 +268,9 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "the next attempt is not told what was done",
                 "its work was done [2-9]+ times|failed with",
-                "tasks_app/domain/workflows/steps.py",
-                "    found: dict[str, tuple",
-                "    return {}\n    found: dict[str, tuple",
+                "tasks_app/domain/workflows/step_reads.py",
+                "        started = {\n",
+                "        return results\n        started = {\n",
             ),
         ],
     ),

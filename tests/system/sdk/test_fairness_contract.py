@@ -265,11 +265,19 @@ def test_a_burst_fits_in_a_full_queue_and_a_repeated_submit_replaces_nothing(orb
 def test_a_replay_is_not_debounced(orbit: OrbitClient, queue: str) -> None:
     first = debounced(orbit, queue)
     orbit.cancel_task(first.task_id, first.revision)
+
+    assert orbit.replay_task(a_key(), first.task_id).task.state is TaskState.READY
+
+
+def test_a_replay_does_not_overwrite_a_later_call(orbit: OrbitClient, queue: str) -> None:
+    first = debounced(orbit, queue)
+    orbit.cancel_task(first.task_id, first.revision)
     waiting = debounced(orbit, queue)
 
-    replay = orbit.replay_task(a_key(), first.task_id).task
+    with pytest.raises(errors.FailedPrecondition, match="not the latest call"):
+        orbit.replay_task(a_key(), first.task_id)
 
-    assert (replay.state, orbit.get_task(waiting.task_id).state) == (TaskState.READY, TaskState.SCHEDULED)
+    assert orbit.get_task(waiting.task_id).state is TaskState.SCHEDULED
 
 
 def test_a_task_that_expires_before_its_debounce_ends_replaces_nothing(orbit: OrbitClient, queue: str) -> None:

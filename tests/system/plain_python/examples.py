@@ -1,6 +1,7 @@
 """Scenarios that have found a fault. They are kept here because a seed's scenarios change with the generator."""
 
 from tests.system.plain_python.scenarios import (
+    ALWAYS,
     CRASH,
     DECLINED,
     DRAIN,
@@ -49,6 +50,9 @@ EXAMPLES = {
     ),
     "a child in a handler that raises again": Scenario(
         (Try((FAILING, Publish()), "Exception", (Publish(),), raises_again=True),)
+    ),
+    "a handled failure in the `finally` of a fatal one": Scenario(
+        (Try((Step(failure=ALWAYS),), cleanup=(Try((Sleep(), FAILING), "Exception", (Enqueue(),)),)),)
     ),
     "a varying argument in a branch": Scenario((Branches((Enqueue(varies=True),)), Sleep())),
     "a handler after a `finally` that a failure has run": Scenario(

@@ -167,7 +167,7 @@ class CaughtExceptions:
             cause_ids = _chain(error, "__cause__")
             handled_ids = _chain(error, "__context__")
             # No step has succeeded since these were retried, so their loops have given up.
-            abandoned_steps = _retried_steps(self._failures_in_a_row)
+            abandoned_steps = _retried_steps(self._failures_in_a_row, cause_ids)
 
             def led_to_error(raised: _StepException) -> bool:
                 if id(raised.error) in cause_ids:
@@ -212,18 +212,19 @@ def _take_visible(waiting: list[_StepException], branch: object) -> list[_StepEx
     return visible
 
 
-def _retried_steps(failures: list[_StepException]) -> set[str]:
+def _retried_steps(failures: list[_StepException], fatal_ids: set[int]) -> set[str]:
     """Return the steps that the task's own loop has retried.
 
     A retry repeats the name, or after a sleep changes only its digits, as in "fetch 1" and "fetch 2". Other failures in
-    a row are separate work, which must not run again.
+    a row are separate work, which must not run again. So is a step of another name that cleans up after a fatal error.
     """
     failures_by_step = Counter(failure.step for failure in failures)
     retried = {step for step, count in failures_by_step.items() if count > 1}
     slept_after: set[str] = set()
     for failure in failures:
         unnumbered = re.sub(r"\d+", "", failure.step)
-        if unnumbered in slept_after:
+        is_cleanup = id(failure.error.__context__) in fatal_ids
+        if unnumbered in slept_after and not is_cleanup:
             retried.add(failure.step)
         if failure.led_to_sleep:
             slept_after.add(unnumbered)

@@ -555,8 +555,7 @@ class Context:
         STEP_CHANGED if an earlier attempt submitted different children for this call. With `strict=False`, payloads may
         differ: equal children get their own results, and the others get the remaining results in order.
         """
-        adopted = adopt(self, children)
-        self._ungathered.remove(adopted)
+        adopted = adopt(self, self._ungathered.taking(children))
         steps = self._require_steps()
         check = self._cancellation.check_for_caller()
         work = gather_children(self, steps, adopted, check, name, strict=strict, return_exceptions=return_exceptions)

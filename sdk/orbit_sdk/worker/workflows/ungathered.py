@@ -2,7 +2,7 @@
 
 import threading
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from orbit_sdk.models.tasks import SubmitTask, Task
@@ -25,17 +25,23 @@ class Ungathered:
         with self._lock:
             self._children[child.handler].setdefault(id(child.payload), []).append(_Described(child, step))
 
-    def remove(self, gathered: Iterable[SubmitTask]) -> None:
+    def taking(self, children: Iterable[SubmitTask]) -> Iterator[SubmitTask]:
+        """Remove each child as a gather receives it. A child that the gather then refuses was not forgotten."""
+        for child in children:
+            if isinstance(child, SubmitTask):
+                self._remove(child)
+            yield child
+
+    def _remove(self, child: SubmitTask) -> None:
         with self._lock:
-            for child in gathered:
-                by_payload = self._children[child.handler]
-                if not by_payload:
-                    continue
-                # The task may have replaced the payload too.
-                payload_id = id(child.payload) if id(child.payload) in by_payload else next(reversed(by_payload))
-                by_payload[payload_id].pop()
-                if not by_payload[payload_id]:
-                    del by_payload[payload_id]
+            by_payload = self._children[child.handler]
+            if not by_payload:
+                return
+            # The task may have replaced the payload too.
+            payload_id = id(child.payload) if id(child.payload) in by_payload else next(reversed(by_payload))
+            by_payload[payload_id].pop()
+            if not by_payload[payload_id]:
+                del by_payload[payload_id]
 
     def described_in(self, step: str | None) -> list[SubmitTask]:
         with self._lock:

@@ -19,6 +19,7 @@ _HINT_CONDITIONS: Final = {
     "task_in_state": "abs(lane) <> -1",  # The column is in the index, so counts read no rows.
     "task_in_namespace": "yields <> -1",
     "key_backlog_in_order": "turn_at <> -1",
+    "step_of_attempt": "attempt <> -1",
     **tag_index.CONDITIONS,
 }
 

@@ -4,6 +4,7 @@ import secrets
 from typing import Any
 
 import pytest
+from django.db import connection
 
 from orbit_sdk import Debounce, OrbitClient
 from orbit_sdk.contract.idempotency_keys import new_outbox_key
@@ -26,6 +27,9 @@ def states_after_relay(orbit: OrbitClient, *references: str) -> list[str]:
 @pytest.mark.parametrize("use_tz", [True, False])
 def test_only_earlier_matching_tasks_are_canceled(either_orbit: OrbitClient, settings: Any, use_tz: bool) -> None:
     settings.USE_TZ, settings.TIME_ZONE = use_tz, "America/Chicago"
+    if connection.vendor == "postgresql" and not use_tz:
+        # A project has Django's backend, which does this. The tests have the server's, whose sessions stay in UTC.
+        connection.cursor().execute("SET LOCAL TIME ZONE 'America/Chicago'")
     queue, other_queue = (either_orbit.create_queue(f"q-{secrets.token_hex(6)}").name for _ in range(2))
     wanted: dict[str, Any] = {"handler": "mail", "priority": 3, "fairness_key": "a", "resource_key": queue}
     differences = {"handler": "sms", "priority": 4, "fairness_key": "b", "resource_key": None, "delay_ms": 3_600_000}

@@ -78,7 +78,7 @@ def as_superuser(client: Any) -> Any:
 def test_no_link_of_a_summary_leads_to_a_page_that_the_user_may_not_view(site: World, client_of, subtests):
     for model in LINKING:
         with subtests.test(model):
-            crawl = check(client_of(rights=(f"view_{model}", *ACTIONS)), has_filters=False, sends_forms=False)
+            crawl = check(client_of(rights=(f"view_{model}",)), has_filters=False, sends_forms=False)
             assert any(f"/{model}/" in address and address.endswith("/change/") for address in crawl.pages)
 
 

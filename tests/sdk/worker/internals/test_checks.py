@@ -4,7 +4,7 @@ import os
 import platform
 import subprocess
 import sys
-import tomllib
+from importlib import metadata
 from multiprocessing import util
 from pathlib import Path
 
@@ -16,7 +16,6 @@ import orbit_sdk
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.internals.checking import Names, expect, require
 from orbit_sdk.worker.running.system.template import Template
-from tests.support.server import ROOT
 
 WEB_PROCESS = """
 import celery, django
@@ -83,8 +82,8 @@ def test_check_warns_about_a_celery_that_would_stop_every_worker():
 
 
 def test_check_warns_about_a_celery_below_the_range_of_the_extra():
-    extras = tomllib.loads((ROOT / "sdk/pyproject.toml").read_text())["project"]["optional-dependencies"]
-    supported = extras["celery"][0].removeprefix("celery")
+    requirement = next(text for text in metadata.requires("orbit-sdk") if text.startswith("celery"))
+    supported = ",".join(sorted(requirement.partition(";")[0].removeprefix("celery").strip().split(","), reverse=True))
     earlier = "celery.VERSION, celery.__version__ = (5, 6, 9), '5.6.9'"
 
     ended = run(REMOVALS + WEB_PROCESS + earlier + SYSTEM_CHECKS)

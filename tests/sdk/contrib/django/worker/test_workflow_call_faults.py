@@ -9,7 +9,7 @@ from contextlib import suppress
 import pydantic
 import pytest
 
-from orbit_sdk import App, Cancelled, Debounce, Fail, Unknown
+from orbit_sdk import App, Cancelled, Debounce, Fail, RetryPolicy, Unknown
 from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.worker.workflows.enqueues import Keys
@@ -570,7 +570,8 @@ def test_the_cancel_of_a_failed_attempt_does_not_stand_for_a_later_one(project, 
 @pytest.mark.parametrize("options", [{"unique": True}, {"debounce": Debounce("index", 0.1)}])
 def test_a_step_that_runs_again_refreshes_the_index_again(project, options):
     send, failure = project.sender(**options), failing_once()
-    project.start(lambda context: context.step("save", lambda: (send("index"), failure())[1]))
+    retry = RetryPolicy.safe(initial_backoff_ms=60_000)
+    project.start(lambda context: context.step("save", lambda: (send("index"), failure())[1]), retry=retry)
     project.run(rounds=1, seconds=0.2)
     assert sent == ["index"]
     project.run()

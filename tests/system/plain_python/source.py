@@ -90,7 +90,9 @@ class _Writer:
             self._uses(step.failure)
             work, arguments = f"world.{step.failure}", f'{label}, "{step.error}"'
 
-        body = self.block(step.body, place._replace(in_step=True, in_once_step=is_once or place.in_once_step))
+        # A step that has succeeded never runs again, so it cannot name the error that a later attempt handles around it.
+        inside = place._replace(in_step=True, in_once_step=is_once or place.in_once_step, error=None)
+        body = self.block(step.body, inside)
         if not body:
             return [f"{self._await}{context}.step({label}, {work}, {arguments})"]
         self._uses("step body")

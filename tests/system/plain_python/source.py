@@ -90,7 +90,7 @@ class _Writer:
             self._uses(step.failure)
             work, arguments = f"world.{step.failure}", f'{label}, "{step.error}"'
 
-        # A step that has succeeded never runs again, so it cannot name the error that a later attempt handles around it.
+        # A step that has succeeded never runs again, so it cannot name the error that a later attempt handles.
         inside = place._replace(in_step=True, in_once_step=is_once or place.in_once_step, error=None)
         body = self.block(step.body, inside)
         if not body:

@@ -92,7 +92,7 @@ def _deliver(ledger: Ledger, row: TaskRow, name: str, payload: str) -> None:
     if row.state in FINAL_STATES:
         raise wrong_state(row, "must be unfinished", f"the task has ended: it is {row.state.value}")
     step_name = SIGNAL_PREFIX + name
-    task_steps = steps.load(ledger.tx, [row], [step_name])[row.task_id]
+    task_steps = steps.load(ledger.tx, [(row, step_name)])[row.task_id]
     if step_name in task_steps.steps:
         raise AlreadyExists.about("name", "was already sent", "the task has already received this signal")
     wait = waits.current(row)

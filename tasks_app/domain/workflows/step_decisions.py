@@ -37,7 +37,7 @@ def resolve_open_step(ledger: Ledger, row: TaskRow, result: str | None, operator
     step = steps.open_step(row.task_id)
     if step is None:
         return {}
-    task_steps = steps.load(ledger.tx, [row], [step.name])[row.task_id]
+    task_steps = steps.load(ledger.tx, [(row, step.name)])[row.task_id]
     if result is not None:
         _set_result(task_steps, step.name, result, operator)
     else:
@@ -85,7 +85,7 @@ def correct_step(
         if row.state is not TaskState.FAILED or row.replayed_as is not None:
             raise FailedPrecondition("only the steps of a dead letter can be corrected")
         require_revision(row, revision)
-        task_steps = steps.load(tx, [row], [name])[task_id]
+        task_steps = steps.load(tx, [(row, name)])[task_id]
         step = task_steps.steps.get(name)
         if step is None or step.state != StepState.DONE or step.decided_by is None:
             raise FailedPrecondition("only a step result that an operator entered can be corrected")

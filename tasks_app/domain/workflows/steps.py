@@ -16,7 +16,7 @@ from operator import attrgetter
 from typing import Any
 
 from tasks_app import ids
-from tasks_app.databases import crash_points, dialect
+from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.core.ledger import restored
 from tasks_app.domain.core.ledger.transitions import Ledger
@@ -88,7 +88,7 @@ def _within_packet(items: Sequence[StepItem]) -> list[list[StepItem]]:
 
 def _record_in(tx: Tx, items: Sequence[StepItem], *, wait: bool) -> list[Result]:
     tasks = LockedTasks(tx, {item.ref.task_id for item in items}, wait=wait)
-    by_task = load(tx, tasks.rows.values(), {item.name for item in items})
+    by_task = load(tx, [(tasks.rows[item.ref.task_id], item.name) for item in items if item.ref.task_id in tasks.rows])
     ledger = Ledger(tx)
     results = []
     # After a restore, a once-only step may have run although its record is lost. If such a step begins here, its task
@@ -277,7 +277,7 @@ class TaskSteps:
             activities = step_records.decode(step_records.outline(done.filter(name__in=[*gathers, *markers])))
             real_gathers = {activity.first.name for activity in activities if activity.kind is Kind.GATHER}
             # The steps that are already loaded take precedence, because this transaction may have changed them.
-            self.steps = load(self.tx, [self.row], names)[self.row.task_id].steps | self.steps
+            self.steps = load(self.tx, [(self.row, name) for name in names])[self.row.task_id].steps | self.steps
             for name, gather in zip(names, gathers, strict=True):
                 copy = self.steps[name]
                 if gather not in real_gathers or copy.state != StepState.DONE:
@@ -315,17 +315,20 @@ def result_bytes(result: str | None) -> int:
     return 0 if result is None or result == "null" else len(result.encode())
 
 
-def load(tx: Tx, rows: Iterable[TaskRow], names: Iterable[str]) -> dict[str, TaskSteps]:
-    """Reads each task's totals, and its steps with these `names`."""
-    tasks = {row.task_id: row for row in rows}
+def load(tx: Tx, wanted: Iterable[tuple[TaskRow, str]]) -> dict[str, TaskSteps]:
+    """Reads the totals of the `wanted` tasks, and the step with the name that accompanies each."""
+    wanted = list(wanted)
+    tasks = {row.task_id: row for row, _ in wanted}
     if not tasks:
         return {}
-    names = sorted(names)
-    by_name = (
+    # For `name = …`, PostgreSQL may read all the task's rows through another index. Only this one gives their order.
+    named_step = (
         f"SELECT {', '.join(_COLUMNS)} FROM orbit_step{tx.dialect.force_unique_index('step_name_unique')}"
-        f" WHERE task_id IN ({dialect.placeholders(tasks)}) AND name IN ({dialect.placeholders(names)})"
+        " WHERE task_id = {task_id} AND name >= {first} AND name <= {last} ORDER BY name LIMIT 1"
     )
-    last_rows, named = tx.queries(step_totals.query(tx, tasks), (by_name, [*tasks, *names]))
+    ranges = sorted({(row.task_id, name, name) for row, name in wanted})
+    by_name = tx.dialect.for_each(named_step, ["task_id", "first", "last"], ranges)
+    last_rows, named = tx.queries(step_totals.query(tx, tasks), by_name)
     totals = step_totals.from_rows(tx, tasks.values(), last_rows)
     by_task = {task_id: TaskSteps(tx, row, totals[task_id]) for task_id, row in tasks.items()}
     for values in named:

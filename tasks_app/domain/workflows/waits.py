@@ -116,7 +116,8 @@ def _throttled_due_at(tx: Tx, row: TaskRow, due_at: int) -> int:
         return due_at
     last_progress = tx.row(
         f"SELECT attempt FROM orbit_step{tx.dialect.force_index('step_of_attempt')}"
-        " WHERE task_id = %s AND state IN ('DONE', 'SIGNAL') ORDER BY attempt DESC LIMIT 1",
+        f" WHERE task_id = %s AND {tx.dialect.filter_only('state')} IN ('DONE', 'SIGNAL')"
+        " ORDER BY attempt DESC LIMIT 1",
         [row.task_id],
     )
     idle_restarts = row.attempts - (0 if last_progress is None else int(last_progress[0]))

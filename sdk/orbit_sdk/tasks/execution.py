@@ -31,7 +31,7 @@ from orbit_sdk.worker.outcomes import (
     prevailing_snooze,
 )
 from orbit_sdk.worker.running.django_project import load_django_project
-from orbit_sdk.worker.running.execution import keyed_enqueues
+from orbit_sdk.worker.running.execution import as_workflow
 from orbit_sdk.worker.running.lasting_loop import lasting_loop
 from orbit_sdk.worker.workflows.reconciling import Done, checked_answer
 lazy from orbit_sdk.worker.running.processes import PreparedCall
@@ -73,7 +73,7 @@ def attempt(
                     reporting_a_hang(ctx),
                     waiting_for_database(lambda: ctx.cancel_reason is not None, ctx.task.attempt_timeout_ms),
                 ):
-                    with keyed_enqueues(ctx, when=bool(options.steps)):
+                    with as_workflow(ctx, when=bool(options.steps)):
                         yield
                     has_returned = True
             except BaseException as error:

@@ -100,6 +100,8 @@ class Suspended(BaseException):
     Raised by `ctx.sleep`, `ctx.wait_for` and `ctx.gather`. Do not catch it. It is not an Exception subclass.
     """
 
+    request: int | None = None  # its number among the waits of a workflow's attempt
+
     def __init__(self, wait: Mapping[str, Any], *, retry_of: Fail | None = None, is_postponed: bool = False) -> None:
         self.wait = wait
         self.retry_of = retry_of  # The failure that is retried after this wait, if any.

@@ -54,6 +54,18 @@ EXAMPLES = {
     "a handled failure in the `finally` of a fatal one": Scenario(
         (Try((Step(failure=ALWAYS),), cleanup=(Try((Sleep(), FAILING), "Exception", (Enqueue(),)),)),)
     ),
+    "a backoff in a branch of a `finally`": Scenario(
+        (
+            Try(
+                (Step(failure=ALWAYS),),
+                cleanup=(Branches((Step(failure=ONCE, retry=True), Enqueue()), (), "return_exceptions"),),
+            ),
+        ),
+        is_async=True,
+    ),
+    "a drain in a TaskGroup": Scenario(
+        (Branches((Step(),), (Step(),), "TaskGroup"),), (Interruption(DRAIN),), is_async=True
+    ),
     "a varying argument in a branch": Scenario((Branches((Enqueue(varies=True),)), Sleep())),
     "a handler after a `finally` that a failure has run": Scenario(
         (Try((FAILING,), cleanup=(Enqueue(),)), Try((FAILING,), "Exception", (Enqueue(), Sleep())))

@@ -9,7 +9,6 @@ import inspect
 from collections import Counter
 from dataclasses import dataclass
 from importlib import import_module
-from itertools import dropwhile
 from types import SimpleNamespace
 
 from tests.system.plain_python.history import name_of
@@ -67,7 +66,6 @@ class PlainRun:
         self._is_async = False
         self._passing_errors = []  # of work that later succeeded
         self._branch_errors = []  # those that another branch's error has hidden
-        self._after_waits = []  # each error of a thread, with each happening that follows a wait in another
 
     def execute(self, code):
         task = SimpleNamespace(enqueue=self._call, delay=self._call, aenqueue=self._acall, adelay=self._acall)
@@ -90,9 +88,6 @@ class PlainRun:
             _finish(names["workflow"](self))
         except Exception as error:
             self.error = error
-            # A workflow reports its failure at once, and not after a signal that another thread may await for days.
-            for thread_error, happening in self._after_waits:
-                happening.is_optional |= thread_error in _related([error])
 
     def effects(self, *, with_optional):
         counted = [one for one in self.happenings if one.is_effect and (with_optional or not one.is_optional)]
@@ -170,7 +165,12 @@ class PlainRun:
         return self
 
     def step(self, name, function, *args):
-        return self._result(_finish(function(*args)))
+        ungathered = self.ungathered.copy()
+        try:
+            return self._result(_finish(function(*args)))
+        except Exception:
+            self.ungathered = ungathered  # A step that fails before its gather has not forgotten it.
+            raise
 
     def sleep(self, name, seconds):
         self._happen(name, is_effect=False)
@@ -235,12 +235,9 @@ class PlainRun:
         return first.error
 
     def _in_threads(self, *functions):
-        branches = self.run_branches(functions)
-        errors = [branch.error for branch in branches if branch.error is not None]
+        errors = [branch.error for branch in self.run_branches(functions) if branch.error is not None]
         self._branch_errors += errors[1:]
         if errors:
-            others = [branch for branch in branches if branch.error is not errors[0]]
-            self._after_waits += [(errors[0], one) for branch in others for one in _from_first_wait(branch.happenings)]
             raise errors[0]
 
     async def _gather_branches(self, *coroutines, return_exceptions=False):
@@ -265,10 +262,6 @@ class _TaskGroup:
         error = self._run.first_error(self._run.run_branches(self._functions))
         if error is not None:
             raise ExceptionGroup("a branch has failed", [error])
-
-
-def _from_first_wait(happenings):
-    return dropwhile(lambda happening: happening.is_effect, happenings)
 
 
 def _finish(value):

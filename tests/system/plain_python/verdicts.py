@@ -84,9 +84,7 @@ class _Verdict:
                 # Python cancels a branch if another one fails.
                 has_failure = any(True in answers for answers in history.failures.values())
                 may_cancel = (has_failure or "failing child" in features) and features & {"gather", "TaskGroup"}
-                # The manual tells users that a TaskGroup cancels the other branches at a wait.
-                was_warned = "TaskGroup" in features and features & {"sleep", "signal", "children"}
-                has_reason = "once" in features and (CRASH in history.interruptions or may_cancel or was_warned)
+                has_reason = "once" in features and (CRASH in history.interruptions or may_cancel)
         return None if has_reason else self._finding("needless stop", "nothing gives the workflow a reason to stop")
 
     def repeat_before_stop(self):

@@ -72,7 +72,7 @@ def publish_child(
 ) -> Work:
     """Submit one child, under `given_key` or a derived key. `pause` sleeps in the caller's thread or event loop."""
     keys, steps = parent._child_keys, parent._steps
-    scope = check.scope(None if steps is None else steps.place.current)
+    scope = check.scope(None if steps is None else steps.place.owning_step)
     if given_key is None and (keys.is_in_branch() or _is_in_exception_handler(parent, check)):
         return (yield from _Publication(parent, build(), check, is_in_transaction, pause).run_by_content(scope))
     key = keys.next_numbered(scope) if given_key is None else keys.of_caller(given_key)
@@ -108,8 +108,13 @@ class _Publication:
         key = keys.next_in_branch(scope, self.child)
         yield from self._move_on()
         if self.parent.attempt > 1 or self.parent.task.first_task_id is not None:
+            # Release 2.0.0 left a pool's children out of their step's scope.
+            former_scope = scope if steps is None else self.check.scope(steps.place.current)
+            if former_scope != scope:
+                search = (former_scope, key, self.child, self._find_in_any_run)
+                key = yield Call(keys.existing_in_branch, search, blocks=True)
             # An earlier release may have given this child a numbered key.
-            arguments = (scope, key, self.child, self._find_in_any_run, self._send)
+            arguments = (former_scope, key, self.child, self._find_in_any_run, self._send)
             accepted = yield Call(keys.repeat_numbered, arguments, blocks=True)
             if accepted is not None:
                 return accepted

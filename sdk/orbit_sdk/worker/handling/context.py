@@ -54,6 +54,7 @@ from orbit_sdk.worker.workflows.step_options import (
 from orbit_sdk.worker.workflows.step_retries import StepRetry
 from orbit_sdk.worker.workflows.step_values import StepValues
 from orbit_sdk.worker.workflows.steps import Steps
+from orbit_sdk.worker.workflows.task_groups import TaskGroups
 from orbit_sdk.worker.workflows.ungathered import Ungathered, not_gathered, without
 from orbit_sdk.worker.workflows.waits import NO_DEFAULT, checked_signals
 from orbit_sdk.worker.workflows.work import CoroutineSteps, Work, aperform, perform
@@ -99,6 +100,7 @@ class Context:
         self._on_cancel: Callable[[], object] = lambda: None
         self._cancellation = Cancellation()  # decides which operations may still begin after a cancel
         self._interruption = Interruption(self._cancellation, self._coroutine_steps)
+        self._task_groups = TaskGroups(self._coroutine_steps)
         self._child_keys = ChildKeys(task.task_id)
         self._conflicts: list[IdempotencyConflict] = []  # raised by calls of `publish` without a key
         self._ungathered = Ungathered()
@@ -288,6 +290,7 @@ class Context:
         run_step = partial(steps.step, once=once, refused=refused, store=store, reconcile=reconcile, retry=retry)
 
         def work() -> Work:
+            self._ungathered.forget(name)  # Those of an earlier try, which failed before it could gather them.
             recorded = yield from run_step(name, function, args, kwargs, check=check)
             return values.restore(recorded)
 
@@ -358,7 +361,7 @@ class Context:
         steps = self._require_steps()
         if not steps.place.in_coroutine:
             return drive(steps.ending.guarded(work), perform)
-        return self._coroutine_steps.track(steps.ending.guarded(work))
+        return self._coroutine_steps.track(steps.ending.guarded(self._task_groups.holding_wait(work, steps.waits)))
 
     @cached_property
     def _enqueues(self) -> Enqueues:
@@ -367,7 +370,7 @@ class Context:
     async def _await_handler[T](self, handler: Awaitable[T]) -> T:
         """Await an async handler and its outstanding steps. Return its result, or raise what ends the attempt."""
         # A branch that outlives the handler must still count as one.
-        with self._child_keys.in_handler(), self._cancellation.in_event_loop():
+        with self._child_keys.in_handler(), self._cancellation.in_event_loop(), self._task_groups.watching():
             return await self._await_with_steps(handler)
 
     async def _await_with_steps[T](self, handler: Awaitable[T]) -> T:

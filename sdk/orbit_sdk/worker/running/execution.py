@@ -26,6 +26,7 @@ from orbit_sdk.worker.outcomes import Cancelled, Died, HandlerExit, Report, Susp
 from orbit_sdk.worker.reporting.observers import errors_printed
 from orbit_sdk.worker.running.thread_calls import awaiting_thread_calls
 from orbit_sdk.worker.workflows.enqueues import BetweenSteps
+from orbit_sdk.worker.workflows.steps import Steps
 
 # An outcome is announced as a function that builds its report, because the worker rarely needs the report that early.
 KnownOutcome = Callable[[], Report | None]
@@ -51,7 +52,7 @@ def _execute(handler: Handler, context: Context, finisher: _Finisher) -> Report:
     with attempt_span(context) as span, context.task.masking():
         try:
             payload = handler.checked_payload(context.task.payload)
-            with context._child_keys.in_handler(), keyed_enqueues(context, when=handler.steps):
+            with context._child_keys.in_handler(), as_workflow(context, when=handler.steps):
                 result = handler.function(context, payload)
             # A wait ends the attempt by raising an exception. A handler that has caught it must not succeed.
             context.require_no_wait()
@@ -70,7 +71,7 @@ async def execute_coroutine(
     with attempt_span(context) as span, context.task.masking():
         try:
             payload = handler.checked_payload(context.task.payload)
-            with keyed_enqueues(context, when=handler.steps):
+            with as_workflow(context, when=handler.steps):
                 async with awaiting_thread_calls(context):
                     result = await context._await_handler(handler.function(context, payload))
             report = finisher.conclude(outcomes.report_of_result(result))
@@ -262,8 +263,12 @@ def _clear(frame: FrameType) -> bool:
     return True
 
 
-def keyed_enqueues(ctx: Context, *, when: bool) -> AbstractContextManager[None]:
-    """Give a workflow's `enqueue()` calls idempotency keys, so that later attempts enqueue nothing twice."""
-    if not when or ctx._steps is None:
-        return nullcontext()
-    return workflow_calls.made_by(BetweenSteps(ctx._enqueues))
+def as_workflow(ctx: Context, *, when: bool) -> AbstractContextManager[None]:
+    """Return the context for a workflow's own function, whose calls a later attempt must not repeat."""
+    return _in_workflow(ctx, ctx._steps) if when and ctx._steps is not None else nullcontext()
+
+
+@contextmanager
+def _in_workflow(ctx: Context, steps: Steps) -> Iterator[None]:
+    with workflow_calls.made_by(BetweenSteps(ctx._enqueues)), steps.ending.wait_before_errors():
+        yield

@@ -207,11 +207,19 @@ class ChildKeys:
     def next_in_branch(self, scope: str | None, child: SubmitTask) -> str:
         """Return the key for a branch's child, which is identified by its content and options."""
         # Children with the same digest are interchangeable, so it does not matter in which order they are numbered.
-        options = (child.queue, child.priority, child.delay_ms, child.resource_key, child.sequence_key)
-        content = digest([content_of(child), *map(str, options), str(child.fairness_key), *child.tags])
+        content = _digest_with_options(child)
         with self._lock:
             self._equal_children[scope, content] += 1
             return self._key(scope, f"of-{content}-{self._equal_children[scope, content]}")
+
+    def existing_in_branch(self, scope: str | None, key: str, child: SubmitTask, find: Find) -> str:
+        """Return the child's next key in another `scope` if only that has a task, and otherwise `key`."""
+        content = _digest_with_options(child)
+        with self._matching:
+            other_key = self._key(scope, f"of-{content}-{self._equal_children[scope, content] + 1}")
+            if find(other_key) is None or find(key) is not None:
+                return key
+            return self.next_in_branch(scope, child)
 
     def repeat_numbered(
         self, scope: str | None, key: str, child: SubmitTask, find: Find, submit: Callable[[str], Accepted]
@@ -250,6 +258,11 @@ class ChildKeys:
 
     def _key(self, scope: str | None, name: object) -> str:
         return f"{self._prefix}{name}" if scope is None else f"{self._prefix}step-{digest([scope])}:{name}"
+
+
+def _digest_with_options(child: SubmitTask) -> str:
+    options = (child.queue, child.priority, child.delay_ms, child.resource_key, child.sequence_key)
+    return digest([content_of(child), *map(str, options), str(child.fairness_key), *child.tags])
 
 
 def _current_place() -> object:

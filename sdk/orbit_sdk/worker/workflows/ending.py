@@ -6,6 +6,8 @@ later operation raises them again.
 """
 
 import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from orbit_sdk.models import attempt_scope, workflow_calls
 from orbit_sdk.worker.outcomes import (
@@ -103,6 +105,18 @@ class Ending:
         except Fail as failure:
             if failure.code == STEP_CHANGED:
                 self.stop(failure)
+            raise
+
+    @contextmanager
+    def wait_before_errors(self) -> Iterator[None]:
+        """Suspend code that fails for want of a wait's outcome. As plain Python, it would still be waiting."""
+        try:
+            yield
+        except Exception:
+            # The handler's mark may have ended with an inner scope.
+            is_waiting = self.has_received_wait() or (self._has_own_wait and not self._place.is_in_branch())
+            if is_waiting and not self._place.is_in_once_step and self.open_step_error is None:
+                self.raise_wait()
             raise
 
     def stop(self, change: Fail) -> Fail:

@@ -68,7 +68,7 @@ class Gathers:
             admit()
             yield from self._submit_children(gather)
             admit()  # Recording the gather may have brought news of a cancel.
-            raise self._waits.suspended(children=True)  # Orbit wakes the task at once if they have already ended.
+            raise self._waits.of_branch(children=True)  # Orbit wakes the task at once if they have already ended.
         recorded = self._journal.read(gather.name, GatherRecord.decode)
         order = yield from self._match_children(gather, recorded.task_ids, recorded.fingerprint)
         is_replay = recorded.parent_id != self._task_id
@@ -168,7 +168,7 @@ class Gathers:
             admit()
             if is_replay:
                 raise self._waits.suspended(until=self._now() + REPLAY_POLL)
-            raise self._waits.suspended(children=True)
+            raise self._waits.of_branch(children=True)
         encoded_outcomes = [step_codec.encode_outcome(outcome) for outcome in current_outcomes]
         # If the record does not fit, later attempts read the outcomes from Orbit again.
         yield from self._journal.record_if_it_fits(outcomes_step, encoded_outcomes)
@@ -241,6 +241,12 @@ class GatherNames:
         with self._lock:
             unreached = (name for name in self._recorded if name not in self._taken)
             return any(step_codec.is_default_gather_name(name, scope) for name in unreached)
+
+    def is_begun_in_branch(self, children: Children, scope: str | None) -> bool:
+        """Whether an earlier attempt has begun a branch's gather of these children that is still unreached."""
+        with self._lock:
+            name = self._name_in_branch(children, scope)
+            return name in self._done or part_name(name, 1) in self._done
 
     def has_numbered(self, scope: str | None) -> bool:
         """Whether an earlier attempt has begun a numbered gather in this scope that is still unreached."""

@@ -5,6 +5,7 @@ import threading
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 
+from orbit_sdk.models import workflow_calls
 from orbit_sdk.worker.workflows.branches import current_task
 
 _inside_once: ContextVar[Place | None] = ContextVar("orbit_inside_once", default=None)
@@ -28,6 +29,11 @@ class Place:
         """The innermost step around the caller."""
         place, name = _current_step.get() or (None, None)
         return name if place is self else None
+
+    @property
+    def owning_step(self) -> str | None:
+        """Like `current`, but in a thread pool it is the step that has submitted the caller."""
+        return self.current or workflow_calls.step_name()
 
     @property
     def is_in_once_step(self) -> bool:

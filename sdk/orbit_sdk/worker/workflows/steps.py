@@ -82,14 +82,14 @@ class Steps:
         should_hand_back: Callable[[], bool] = lambda: False,
     ) -> None:
         self._journal = Journal(recorded, report, numbers)
-        self._waits = Waits(task, self._journal, now)
-        self._gathers = Gathers(task, self._journal, self._waits, now, numbers)
+        self.waits = Waits(task, self._journal, now)
+        self._gathers = Gathers(task, self._journal, self.waits, now, numbers)
         self._gather_names = GatherNames(self._journal.done)
         self.branch_children = BranchChildren(self._journal)
         self.calls = CallRecords(self._journal)
         self._patches = Patches(task, self._journal, self.calls)
         self._reached: set[str] = set()  # the names of the records whose operations have begun
-        self._signals = SignalWaits(self._journal, self._waits, now)
+        self._signals = SignalWaits(self._journal, self.waits, now)
         self.tries = Tries(self._journal, now)
         self.done = self._journal.done
         self.announcing_commit = self._journal.announcing_commit
@@ -104,7 +104,7 @@ class Steps:
         self.atomic_names = self._journal.atomic_names
         self._once_finished: Future[None] | None = None  # resolved when the latest once step ends
         self._caught = CaughtExceptions(self.done, self._journal.send)
-        self.ending = Ending(self.place, self._waits, self._signals, self.tries, self._caught, self.calls)
+        self.ending = Ending(self.place, self.waits, self._signals, self.tries, self._caught, self.calls)
         self._should_hand_back = should_hand_back
         self._has_failed = False  # An async handler has raised an error, and only its branches still run.
         self._outer_exception = sys.exception()  # A test may run the workflow while it handles one.
@@ -115,7 +115,8 @@ class Steps:
         """Await a coroutine handler. If a branch cancels it to hand the task back, raise the hand-back instead."""
         self.place.handler_task = current_task()
         try:
-            return await handler
+            with self.ending.wait_before_errors():
+                return await handler
         except BaseException as error:
             self._has_failed = any(isinstance(leaf, Exception) for leaf in leaves_of(error))
             if isinstance(error, asyncio.CancelledError | BaseExceptionGroup):
@@ -326,7 +327,8 @@ class Steps:
         # The function may undo work after a cancel if its step may, and its children are numbered in the step's scope.
         own_calls = workflow_calls.in_step(name, is_first_try=self._calls[name] == 1)
         with self.place.in_step(name), call.check.inherited(), own_calls:
-            result = yield call.function
+            with self.ending.wait_before_errors():
+                result = yield call.function
             # The function has gone on without the outcome of a wait inside it, so its result does not count.
             if self.ending.has_received_wait() and not self.place.is_in_once_step:
                 self.ending.raise_wait()
@@ -395,7 +397,7 @@ class Steps:
         self._use_outside_once_step(name)
         self._refuse_in_transaction(name)
         yield from self.move_on(check, is_sleep=True)
-        yield from self._waits.sleep(name, seconds, self._pause, partial(self.admit, check))
+        yield from self.waits.sleep(name, seconds, self._pause, partial(self.admit, check))
 
     def wait_for(self, signals: Sequence[str], seconds: float | None, check: CancelCheck = NO_CANCEL) -> Work:
         self.ending.raise_if_ending()
@@ -416,7 +418,10 @@ class Steps:
         `strict`, the children must be equal to those that an earlier attempt has recorded under that name.
         """
         # Undoing has a scope of its own, so that a replay does not mistake its children for the regular ones.
-        scope, in_branch = check.scope(self.place.current), self.place.is_in_branch()
+        scope, in_branch = check.scope(self.place.owning_step), self.place.is_in_branch()
+        former_scope = check.scope(self.place.current)  # Release 2.0.0 left a pool's gathers out of their step.
+        if scope != former_scope and self._gather_names.is_begun_in_branch(children, former_scope):
+            scope = former_scope
         is_named_after_children = given is None and in_branch
         if is_named_after_children and not strict:
             raise ConfigError("in a thread or an asyncio task, gather(strict=False) needs a name=")
@@ -462,7 +467,7 @@ class Steps:
 
         if not (yield from catch_up(must_wait, pause)):
             # If the task waits anyway, the missing branches may have been stopped. The next attempt decides.
-            raise self._waits.suspended() if self._waits.pending else error
+            raise self.waits.suspended() if self.waits.pending else error
 
     def wait_for_calls(
         self, find_change: Callable[[], Fail | None], check: CancelCheck, pause: Callable[[float], object]
@@ -488,4 +493,4 @@ class Steps:
         return (yield from self._gathers.run(gather, partial(self.admit, check)))
 
     def suspended_until(self, until: datetime) -> Suspended:
-        return self._waits.suspended(until=until)
+        return self.waits.suspended(until=until)

@@ -11,6 +11,7 @@ from contextvars import Context
 from typing import Any, Self
 
 from orbit_sdk.models import attempt_scope, workflow_calls
+from orbit_sdk.worker.workflows import task_groups
 from orbit_sdk.worker.workflows.branches import current_task
 
 
@@ -49,10 +50,12 @@ class _BranchTask(asyncio.Task[Any]):
     lineage = ""
 
     def __await__(self) -> Generator[Any, None, Any]:
+        task_groups.note_awaiter(self)
         self._pass_mark_on()
         return super().__await__()
 
     def add_done_callback(self, callback: Callable[[Self], object], /, *, context: Context | None = None) -> None:
+        task_groups.note_awaiter(self, callback)
         self._pass_mark_on()
         # An explicit None would not be replaced with the current context.
         super().add_done_callback(callback, **({} if context is None else {"context": context}))

@@ -19,10 +19,12 @@ class Ungathered:
     def __init__(self) -> None:
         # By handler, and by the payload's identity, which a copy with other options keeps.
         self._children: dict[str, dict[int, list[_Described]]] = defaultdict(dict)
+        self._steps: set[str | None] = set()  # those that have described a child
         self._lock = threading.Lock()
 
     def add(self, child: SubmitTask, step: str | None) -> None:
         with self._lock:
+            self._steps.add(step)
             self._children[child.handler].setdefault(id(child.payload), []).append(_Described(child, step))
 
     def taking(self, children: Iterable[SubmitTask]) -> Iterator[SubmitTask]:
@@ -42,6 +44,11 @@ class Ungathered:
             by_payload[payload_id].pop()
             if not by_payload[payload_id]:
                 del by_payload[payload_id]
+
+    def forget(self, step: str) -> None:
+        if step in self._steps:
+            for child in self.described_in(step):
+                self._remove(child)
 
     def described_in(self, step: str | None) -> list[SubmitTask]:
         with self._lock:

@@ -34,10 +34,12 @@ NO_DEFAULT: Any = object()  # Without a `default`, a timeout raises.
 class Waits:
     def __init__(self, task: OfferedTask, journal: Journal, now: Callable[[], datetime]) -> None:
         self.pending: dict[str, Any] = {}  # what the task waits for, once the attempt is suspended
+        self.is_final = False  # An exception that relies on `pending` may have been raised, so nothing can leave it.
         # When this attempt became due. The server's clock has passed this time, whatever the local clock says.
         self.woken_at = task.available_at
         self._journal = journal
         self._now = now
+        self._requests: list[tuple[datetime | None, Sequence[str], bool]] = []  # what `pending` combines
 
     def sleep(self, name: str, seconds: float, pause: Callable[[float], object], admit: Admit) -> Work:
         # A short sleep needs no record, but a deadline from an earlier attempt still applies.
@@ -55,13 +57,33 @@ class Waits:
         seconds_left = 0.0 if self.woken_at >= until else (until - self._now()).total_seconds()
         if seconds_left >= SHORT_SECONDS:
             admit()
-            raise self.suspended(until=until)
+            raise self.of_branch(until=until)
         yield Call(pause, (max(0.0, seconds_left),))
 
-    def suspended(
+    def suspended(self, *, until: datetime | None = None, children: bool = False) -> Suspended:
+        """Return an exception that ends the attempt in any case."""
+        self.is_final = True
+        return self.of_branch(until=until, children=children)
+
+    def of_branch(
         self, *, until: datetime | None = None, signals: Sequence[str] = (), children: bool = False
     ) -> Suspended:
         """Add to what the task waits for. Of several branches' waits, the first to end wakes it."""
+        self._add(until, signals, children)
+        suspended = Suspended(self.pending)
+        suspended.request = len(self._requests)
+        self._requests.append((until, signals, children))
+        return suspended
+
+    def withdraw(self, suspended: Suspended) -> None:
+        """Take back the wait of a branch that was cancelled before it could raise `suspended`."""
+        if suspended.request is not None and not self.is_final:
+            self._requests[suspended.request] = (None, (), False)
+            self.pending.clear()
+            for request in self._requests:
+                self._add(*request)
+
+    def _add(self, until: datetime | None, signals: Sequence[str], children: bool) -> None:
         if until is not None:
             pending_until = parse_instant(self.pending["until"]) if "until" in self.pending else until
             earliest = min(until, pending_until, self._now() + LONGEST_WAIT)
@@ -71,7 +93,6 @@ class Waits:
             self.pending["signals"] = list(distinct)[:WAIT_SIGNALS_MAX]
         if children:
             self.pending["children"] = True
-        return Suspended(self.pending)
 
     def deadline(self, name: str, seconds: float, kind: WaitKind) -> Generator[Future[Any] | Call, Any, datetime]:
         # The deadline is recorded, so that every attempt sees the same one.
@@ -135,7 +156,7 @@ class SignalWaits:
             admit()
             if len(signals) > 1:
                 self._alternatives.update(signals)
-            raise self._waits.suspended(until=until, signals=signals)
+            raise self._waits.of_branch(until=until, signals=signals)
         yield from self._journal.record(timeout_name, step_codec.encode_timeout(scope))
         self._has_timed_out[frozenset(signals)] = True
         return None

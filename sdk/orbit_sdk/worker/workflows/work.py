@@ -5,9 +5,10 @@ It does no I/O itself, but yields a `Call` or a future, which its driver passes 
 
 import asyncio
 import inspect
-from collections.abc import Callable, Coroutine, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Coroutine, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -26,6 +27,8 @@ class Call:
 
 Work = Generator[Future[Any] | Call, Any, Any]
 Admit = Callable[[], None]  # Work calls this before it begins something new. It raises Cancelled after a cancel.
+
+_around: ContextVar[tuple[asyncio.Future[None], ...]] = ContextVar("orbit_operations", default=())
 
 
 def perform(action: Future[Any] | Call) -> Any:
@@ -64,7 +67,7 @@ class CoroutineSteps:
 
     def __init__(self) -> None:
         self._created: list[Coroutine[Any, Any, Any]] = []
-        self._running: set[asyncio.Future[None]] = set()
+        self._running: dict[asyncio.Future[None], asyncio.Task[Any] | None] = {}
 
     @property
     def is_busy(self) -> bool:
@@ -83,17 +86,26 @@ class CoroutineSteps:
     def running(self) -> Iterator[None]:
         """Keep the attempt from ending during the block."""
         finished = asyncio.get_running_loop().create_future()
-        self._running.add(finished)
+        self._running[finished] = asyncio.current_task()
         try:
-            yield
+            with _around.set((*_around.get(), finished)):
+                yield
         finally:
-            self._running.discard(finished)
+            del self._running[finished]
             finished.set_result(None)
+
+    def around_caller(self) -> Sequence[asyncio.Future[None]]:
+        """Return the ends of the operations that the caller is in, such as the step that has started its branch."""
+        return _around.get()
+
+    def outside(self, tasks: Container[object]) -> set[asyncio.Future[None]]:
+        """Return the ends of the operations that run in other asyncio tasks than these."""
+        return {finished for finished, task in self._running.items() if task not in tasks}
 
     async def wait_until_ended(self) -> bool:
         """Return False if a step was never awaited."""
         while self._running:
-            await asyncio.wait(self._running)
+            await asyncio.wait(list(self._running))
         never_awaited = [
             coroutine for coroutine in self._created if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED
         ]

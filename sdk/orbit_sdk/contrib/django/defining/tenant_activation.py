@@ -9,6 +9,7 @@ its real context, which supplies the other attributes.
 """
 
 import asyncio
+import contextvars
 import threading
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -17,6 +18,7 @@ from contextvars import ContextVar, copy_context
 from functools import partial
 from typing import Any
 
+from django.core.exceptions import SynchronousOnlyOperation
 from django.db import connections
 
 from orbit_sdk.contrib.django.defining import tenants
@@ -78,8 +80,7 @@ def in_other_threads(settings: Mapping[str, Any], tenant: str | None, attempt: o
 @contextmanager
 def _passing_on(settings: Mapping[str, Any], tenant: str | None, attempt: object) -> Iterator[None]:
     def active() -> str | None:
-        # The project may keep its tenant in the task's own thread, or need a query, which an event loop forbids.
-        return None if is_in_event_loop() else tenants.active_tenant(settings)
+        return _active_in_coroutine(settings) if is_in_event_loop() else tenants.active_tenant(settings)
 
     tenancy = Tenancy(tenant, active, partial(activated, settings, attempt=attempt), threading.Event())
     try:
@@ -87,6 +88,15 @@ def _passing_on(settings: Mapping[str, Any], tenant: str | None, attempt: object
             yield
     finally:
         tenancy.has_ended.set()
+
+
+def _active_in_coroutine(settings: Mapping[str, Any]) -> str | None:
+    """Return the tenant in the coroutine's context variables. One that the loop's thread has may be another task's."""
+    try:
+        tenant = tenants.active_tenant(settings)
+        return None if tenant is None or contextvars.Context().run(tenants.active_tenant, settings) else tenant
+    except SynchronousOnlyOperation:  # The function needs the database, and so the task's own thread.
+        return None
 
 
 def during_attempt(activation: Activation) -> AbstractContextManager[object]:

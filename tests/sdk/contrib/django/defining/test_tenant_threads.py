@@ -132,7 +132,7 @@ def test_each_tenant_gets_its_own_task(orbit, elsewhere, kind):
     assert run_for(orbit, TENANTS, partial(elsewhere, enqueue), kind) == TENANTS
 
 
-@pytest.mark.parametrize("kind", ["django", "app"])
+@pytest.mark.parametrize("kind", ["django", "async django", "app", "async app"])
 @pytest.mark.parametrize("owner", [None, "initech"])
 @pytest.mark.parametrize("elsewhere", [in_thread, in_executor, in_thread_pool])
 def test_a_tenant_that_the_task_activates_is_passed_on(orbit, elsewhere, owner, kind):

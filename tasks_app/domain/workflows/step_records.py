@@ -24,7 +24,7 @@ import contextlib
 import json
 import re
 from base64 import b64decode
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from enum import Enum
@@ -35,6 +35,8 @@ from django.db.models import Case, F, Q, QuerySet, TextField, When
 from django.db.models.functions import Substr
 
 from tasks_app.contract.limits import CALLS_PREFIX
+from tasks_app.databases.dialect import Query
+from tasks_app.databases.transactions import Tx
 from tasks_app.limits import SIGNAL_PREFIX
 from tasks_app.models import Step, Task
 from tasks_app.states import StepState, WaitKind
@@ -277,3 +279,14 @@ def _wait_members(step: Step, records: Mapping[str, Step]) -> dict[str, str]:
         return {}
     members = json.loads(text, parse_int=float)  # `int` refuses very long numbers.
     return members if all(isinstance(value, str) for value in members.values()) else {}
+
+
+def query_by_name(tx: Tx, columns: Sequence[str], wanted: Iterable[tuple[str, str]]) -> Query:
+    """Selects the records with these pairs of a task's ID and a name."""
+    # For `name = …`, PostgreSQL may read all the task's rows through another index. Only this one gives their order.
+    select = (
+        f"SELECT {', '.join(columns)} FROM orbit_step{tx.dialect.force_unique_index('step_name_unique')}"
+        " WHERE task_id = {task_id} AND name >= {first} AND name <= {last} ORDER BY name LIMIT 1"
+    )
+    ranges = sorted({(task_id, name, name) for task_id, name in wanted})
+    return tx.dialect.for_each(select, ["task_id", "first", "last"], ranges)

@@ -321,13 +321,7 @@ def load(tx: Tx, wanted: Iterable[tuple[TaskRow, str]]) -> dict[str, TaskSteps]:
     tasks = {row.task_id: row for row, _ in wanted}
     if not tasks:
         return {}
-    # For `name = …`, PostgreSQL may read all the task's rows through another index. Only this one gives their order.
-    named_step = (
-        f"SELECT {', '.join(_COLUMNS)} FROM orbit_step{tx.dialect.force_unique_index('step_name_unique')}"
-        " WHERE task_id = {task_id} AND name >= {first} AND name <= {last} ORDER BY name LIMIT 1"
-    )
-    ranges = sorted({(row.task_id, name, name) for row, name in wanted})
-    by_name = tx.dialect.for_each(named_step, ["task_id", "first", "last"], ranges)
+    by_name = step_records.query_by_name(tx, _COLUMNS, [(row.task_id, name) for row, name in wanted])
     last_rows, named = tx.queries(step_totals.query(tx, tasks), by_name)
     totals = step_totals.from_rows(tx, tasks.values(), last_rows)
     by_task = {task_id: TaskSteps(tx, row, totals[task_id]) for task_id, row in tasks.items()}

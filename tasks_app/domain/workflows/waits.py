@@ -19,6 +19,7 @@ from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.core.ledger.transitions import Ledger
 from tasks_app.domain.core.records.rows import TaskRow
+from tasks_app.domain.workflows import step_records
 from tasks_app.instants import NEVER_AT, US_PER_MS, format_rfc3339
 from tasks_app.limits import SIGNAL_PREFIX
 from tasks_app.observability import telemetry
@@ -127,9 +128,8 @@ def _throttled_due_at(tx: Tx, row: TaskRow, due_at: int) -> int:
 def _is_signaled(tx: Tx, row: TaskRow, wait: Wait) -> bool:
     if not wait.signals or row.steps == Steps.NONE:
         return False
-    names = [SIGNAL_PREFIX + name for name in wait.signals]
-    sql = f"SELECT 1 FROM orbit_step WHERE task_id = %s AND name IN ({dialect.placeholders(names)}) LIMIT 1"
-    return tx.row(sql, [row.task_id, *names]) is not None
+    signals = [(row.task_id, SIGNAL_PREFIX + name) for name in wait.signals]
+    return bool(tx.rows(*step_records.query_by_name(tx, ["name"], signals)))
 
 
 def wake(ledger: Ledger, row: TaskRow) -> None:

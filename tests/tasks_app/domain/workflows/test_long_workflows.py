@@ -167,7 +167,7 @@ def test_a_step_and_a_resume_cost_the_same_in_a_long_workflow(tenant: Tenant, wo
         known, _ = resume(tenant, running)
         recording = work_of(lambda: [step(known, name, event) for event in (BEGUN, DONE)])
         signaling = work_of(lambda: f.signal(tenant, known, name))
-        waiting = work_of(lambda: f.wait(known, until=0))
+        waiting = work_of(lambda: f.wait(known, name, until=0))
         offer = f.claim_one(tenant, supports_steps=True)
         return offer, [recording, signaling, waiting, work_of(lambda: start(tenant, offer, since=known))]
 

@@ -18,6 +18,7 @@ from contextvars import ContextVar
 from datetime import timedelta
 from functools import partial
 from itertools import count
+from types import SimpleNamespace
 from unittest import mock
 
 from asgiref.sync import sync_to_async
@@ -46,6 +47,8 @@ REMINDER_DELAY = timedelta(days=300)
 CATCH_UP_SECONDS = 0.5
 
 _run = ContextVar("run")
+# A branch does not see the exception whose `except` or `finally` block has started it.
+_is_started_by_handler = ContextVar("is_started_by_handler", default=False)
 
 
 def history_of(scenario, program):
@@ -188,7 +191,7 @@ class Worker:
             "world": self.world,
             "child": self.tasks.child,
             "HOUR": HOUR,
-            "asyncio": asyncio,
+            "asyncio": SimpleNamespace(gather=gather, TaskGroup=TaskGroup),
             "send": Task(self, self.tasks.send),
             "reindex": Task(self, self.tasks.reindex),
             "schedule_reminder": self._schedule_reminder,
@@ -264,7 +267,8 @@ class Worker:
     @contextmanager
     def calling(self, label, *, varies=False, handled):
         self.moment(f"before the call {label}")
-        event = Event(CALL, label, _run.get(), varies, handles_error=isinstance(handled, Exception))
+        handles_error = isinstance(handled, Exception) or _is_started_by_handler.get()
+        event = Event(CALL, label, _run.get(), varies, handles_error=handles_error)
         self.history.events.append(event)
         self.note(f"calls {label}")
         yield
@@ -432,13 +436,28 @@ class Context:
         return self._context.gather([child for _, child in children])
 
 
+def _is_in_handler():
+    return isinstance(sys.exception(), Exception) or _is_started_by_handler.get()
+
+
+def gather(*branches, **options):
+    with _is_started_by_handler.set(_is_in_handler()):
+        return asyncio.gather(*branches, **options)
+
+
+class TaskGroup(asyncio.TaskGroup):
+    def create_task(self, branch):
+        with _is_started_by_handler.set(_is_in_handler()):
+            return super().create_task(branch)
+
+
 def in_threads(*functions):
     """Call the functions in a thread pool, wait for all, and raise the first one's exception, if any."""
-    run = _run.get()
+    run, is_in_handler = _run.get(), _is_in_handler()
 
     def call(function):
         try:
-            with _run.set(run):
+            with _run.set(run), _is_started_by_handler.set(is_in_handler):
                 function()
         finally:
             connections.close_all()

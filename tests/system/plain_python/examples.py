@@ -66,6 +66,12 @@ EXAMPLES = {
     "a drain in a TaskGroup": Scenario(
         (Branches((Step(),), (Step(),), "TaskGroup"),), (Interruption(DRAIN),), is_async=True
     ),
+    "children in the handler of a branch": Scenario(
+        (Branches((Try((FAILING,), "Exception", (Children(),), raises_again=True), Children())),)
+    ),
+    "children in a branch of a handler": Scenario(
+        (Try((FAILING,), "Exception", (Branches((Children(),)),), raises_again=True), Branches((Children(),)))
+    ),
     "a varying argument in a branch": Scenario((Branches((Enqueue(varies=True),)), Sleep())),
     "a handler after a `finally` that a failure has run": Scenario(
         (Try((FAILING,), cleanup=(Enqueue(),)), Try((FAILING,), "Exception", (Enqueue(), Sleep())))

@@ -239,8 +239,21 @@ class GatherNames:
 
     def has_unreached(self, scope: str | None) -> bool:
         with self._lock:
-            unreached = (name for name in self._recorded if name not in self._taken)
+            unreached = (name for name in self._expected if name not in self._taken)
             return any(step_codec.is_default_gather_name(name, scope) for name in unreached)
+
+    @cached_property
+    def _expected(self) -> list[str]:
+        """The recorded gathers, except those that began on the way to a failure. Its step may now succeed."""
+        recorded, expected = set(self._recorded), []
+        coming_releases: set[str] = set()
+        for name in self._done:
+            if (release := step_codec.release_name(name)) in self._done:
+                coming_releases.add(release)
+            coming_releases.discard(name)
+            if name in recorded and not coming_releases:
+                expected.append(name)
+        return expected
 
     def is_begun_in_branch(self, children: Children, scope: str | None) -> bool:
         """Whether an earlier attempt has begun a branch's gather of these children that is still unreached."""

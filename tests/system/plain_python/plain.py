@@ -64,6 +64,7 @@ class PlainRun:
         self._with_earlier_answers = with_earlier_answers
         self._before = frozenset()
         self._is_async = False
+        self._left_by_steps = set()  # the children that a step has not gathered, although it has succeeded
         self._passing_errors = []  # of work that later succeeded
         self._branch_errors = []  # those that another branch's error has hidden
 
@@ -165,12 +166,14 @@ class PlainRun:
         return self
 
     def step(self, name, function, *args):
-        ungathered = self.ungathered.copy()
+        earlier = set(self.ungathered)
         try:
-            return self._result(_finish(function(*args)))
-        except Exception:
-            self.ungathered = ungathered  # A step that fails before its gather has not forgotten it.
+            result = _finish(function(*args))
+        except Exception:  # A step that fails before its gather has not forgotten it.
+            self.ungathered = [label for label in self.ungathered if label in earlier | self._left_by_steps]
             raise
+        self._left_by_steps |= set(self.ungathered) - earlier
+        return self._result(result)
 
     def sleep(self, name, seconds):
         self._happen(name, is_effect=False)

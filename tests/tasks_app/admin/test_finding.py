@@ -5,7 +5,7 @@ import uuid
 from typing import Any
 
 import pytest
-from django.contrib.auth.models import User
+from django.contrib.auth.models import Group, User
 
 from tests.support.admin.operators import tied
 from tests.tasks_app.admin.world import CASES, START, TASKS, World, actions, detail, send, text, url
@@ -52,7 +52,7 @@ def test_the_permission_for_an_action_opens_no_other_page(world: World, client_o
 def test_groups_weekly_usage_and_histories_are_linked(superuser):
     menu = text(superuser.get(USERS)).partition('id="nav-sidebar-apps"')[2]
     assert 'href="/admin/auth/group/"' in menu and 'href="/admin/lifecycle_app/weeklyusage/"' in menu
-    for page in (f"{USERS}{superuser.user.pk}/", "/admin/auth/group/1/"):
+    for page in (f"{USERS}{superuser.user.pk}/", f"/admin/auth/group/{Group.objects.first().pk}/"):
         assert f'href="{page}history/"' in text(superuser.get(f"{page}change/"))
 
 

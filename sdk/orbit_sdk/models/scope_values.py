@@ -1,5 +1,6 @@
 """Declares an attempt's scope, which `attempt_scope` enters and `handovers` passes on."""
 
+import sys
 import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -35,6 +36,7 @@ class Scope(NamedTuple):
     mask: Callable[[str], str] | None = None  # removes the arguments of a sensitive task from a text
     workflow_caller: Any = None  # derives the keys of a workflow's calls
     follows: str = ""  # the name of the last step or wait that this branch of a workflow has begun
+    starter_error: BaseException | None = None  # what was being handled when this branch of a workflow was started
     is_suspended: bool = False  # This branch has received the exception of a wait.
     has_seen_stop: bool = False  # This branch has found `ctx.cancelled` to be true.
     tenancy: Tenancy | None = None
@@ -45,6 +47,10 @@ class Scope(NamedTuple):
     @property
     def has_outlived_task(self) -> bool:
         return self.is_in_shareable_thread and self.tenancy is not None and self.tenancy.has_ended.is_set()
+
+    def for_new_branch(self) -> Scope:
+        handled = sys.exception()
+        return self if handled is None or self.workflow_caller is None else self._replace(starter_error=handled)
 
 
 EMPTY = Scope()

@@ -47,6 +47,7 @@ REMINDER_DELAY = timedelta(days=300)
 CATCH_UP_SECONDS = 0.5
 
 _run = ContextVar("run")
+ERRORS = (Exception, asyncio.CancelledError)  # A branch is cancelled for the error of another.
 # A branch does not see the exception whose `except` or `finally` block has started it.
 _is_started_by_handler = ContextVar("is_started_by_handler", default=False)
 
@@ -267,7 +268,7 @@ class Worker:
     @contextmanager
     def calling(self, label, *, varies=False, handled):
         self.moment(f"before the call {label}")
-        handles_error = isinstance(handled, Exception) or _is_started_by_handler.get()
+        handles_error = isinstance(handled, ERRORS) or _is_started_by_handler.get()
         event = Event(CALL, label, _run.get(), varies, handles_error=handles_error)
         self.history.events.append(event)
         self.note(f"calls {label}")
@@ -437,7 +438,7 @@ class Context:
 
 
 def _is_in_handler():
-    return isinstance(sys.exception(), Exception) or _is_started_by_handler.get()
+    return isinstance(sys.exception(), ERRORS) or _is_started_by_handler.get()
 
 
 def gather(*branches, **options):

@@ -72,6 +72,12 @@ EXAMPLES = {
     "children in a branch of a handler": Scenario(
         (Try((FAILING,), "Exception", (Branches((Children(),)),), raises_again=True), Branches((Children(),)))
     ),
+    "a call in a branch of a handler": Scenario(
+        (Branches((Try((FAILING, Enqueue()), cleanup=(Branches((Enqueue(),)),)),)),)
+    ),
+    "a call in a branch of a handler, and one in its place": Scenario(
+        (Try((Children(), FAILING), "Exception", (Branches((Enqueue(),)),), raises_again=True), Branches((Enqueue(),)))
+    ),
     "a varying argument in a branch": Scenario((Branches((Enqueue(varies=True),)), Sleep())),
     "a handler after a `finally` that a failure has run": Scenario(
         (Try((FAILING,), cleanup=(Enqueue(),)), Try((FAILING,), "Exception", (Enqueue(), Sleep())))

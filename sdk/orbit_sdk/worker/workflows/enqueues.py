@@ -53,6 +53,11 @@ class _Position(NamedTuple):
     check: CancelCheck
     handled: BaseException | None  # the exception that it is handling
     follows: str  # the name of the last step or wait that its branch has begun
+    starter_error: BaseException | None  # the exception that was being handled when its branch was started
+
+    @property
+    def error(self) -> BaseException | None:
+        return self.starter_error if self.handled is None else self.handled
 
     @property
     def circumstances(self) -> tuple[bool, str | None]:
@@ -115,12 +120,11 @@ class Enqueues:
         self.lock = steps.calls.lock
 
     def position(self) -> _Position:
-        error = sys.exception()
-        handled = None if error is self._outer_exception else error
+        scope = attempt_scope.current()
+        errors = (sys.exception(), scope.starter_error)
+        handled, starter_error = (None if error is self._outer_exception else error for error in errors)
         check = self._cancellation.check_for_caller()
-        return _Position(
-            current_task(), self.steps.place.is_in_branch(), check, handled, attempt_scope.current().follows
-        )
+        return _Position(current_task(), self.steps.place.is_in_branch(), check, handled, scope.follows, starter_error)
 
     def next_lineage(self, parent: str, step: str | None) -> str:
         origin = ascii((parent, attempt_scope.current().follows, step))
@@ -193,7 +197,9 @@ class Enqueues:
         return name, CallRecord("", series_by_name[name], arguments, place, shown, lineage_of(position.task))
 
     def _place_of(self, position: _Position) -> str:
-        return digest(self.steps.exception_records(position.handled) or [position.follows])
+        # Only some attempts start a handler's branch, so its calls must not stand for those of the usual path.
+        starter = [] if position.starter_error is None else [type(position.starter_error).__name__]
+        return digest(self.steps.exception_records(position.error) or [position.follows, *starter])
 
     def _by_number(self, call: Call, position: _Position) -> CallRecord:
         name, record = self._describe(call, position)
@@ -218,8 +224,8 @@ class Enqueues:
             call_ids = (self.keys.next_id(series, self._counts) for _ in count())
             free_ids = (call_id for call_id in call_ids if self._records.get(call_id) is None)
             record = record._replace(id=child_id or next(free_ids))
-        if position.handled is not None and not self.steps.exception_records(position.handled):
-            self._records.add_handler(record.id, position.handled)
+        if position.error is not None and not self.steps.exception_records(position.error):
+            self._records.add_handler(record.id, position.error)
         return record
 
     def _require_new(self, call: Call, record: CallRecord, position: _Position, *, can_wait: bool) -> None:

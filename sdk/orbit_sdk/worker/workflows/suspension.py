@@ -34,7 +34,8 @@ def new_task(coroutine: Any, **options: Any) -> asyncio.Task[Any]:
     if workflow is None:
         return asyncio.Task(coroutine, **options)
     lineage = workflow.next_lineage(lineage_of(current_task()))
-    task = _BranchTask(coroutine, **options)
+    with attempt_scope.entered(attempt_scope.current().for_new_branch()):
+        task = _BranchTask(coroutine, **options)
     task.lineage = lineage
     return task
 

@@ -104,6 +104,8 @@ def _has_work_or_tenants() -> bool:
 
 def _for_thread_pool(function: Function) -> Function:
     scope = _with_active_tenant().for_new_branch()
+    if scope.workflow_caller is not None:
+        scope = scope._replace(pool_calls=(*scope.pool_calls, object()))
     in_scope = partial(_call_with, scope._asdict(), function)
     if scope.tenancy is None or scope.default_tenant is None or scope.has_outlived_task:
         return in_scope

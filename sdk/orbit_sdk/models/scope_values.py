@@ -37,6 +37,7 @@ class Scope(NamedTuple):
     workflow_caller: Any = None  # derives the keys of a workflow's calls
     follows: str = ""  # the name of the last step or wait that this branch of a workflow has begun
     starter_error: BaseException | None = None  # what was being handled when this branch of a workflow was started
+    pool_calls: tuple[object, ...] = ()  # a token for each call in a thread pool that has led here, outermost first
     is_suspended: bool = False  # This branch has received the exception of a wait.
     has_seen_stop: bool = False  # This branch has found `ctx.cancelled` to be true.
     tenancy: Tenancy | None = None

@@ -49,7 +49,7 @@ CATCH_UP_SECONDS = 0.5
 _run = ContextVar("run")
 ERRORS = (Exception, asyncio.CancelledError)  # A branch is cancelled for the error of another.
 # A branch does not see the exception whose `except` or `finally` block has started it.
-_is_started_by_handler = ContextVar("is_started_by_handler", default=False)
+_is_started_by_handler = ContextVar("is_started_by_handler", default=None)  # None outside a branch
 
 
 def history_of(scenario, program):
@@ -268,8 +268,9 @@ class Worker:
     @contextmanager
     def calling(self, label, *, varies=False, handled):
         self.moment(f"before the call {label}")
-        handles_error = isinstance(handled, ERRORS) or _is_started_by_handler.get()
-        event = Event(CALL, label, _run.get(), varies, handles_error=handles_error)
+        handles_error = isinstance(handled, ERRORS) or bool(_is_started_by_handler.get())
+        is_in_branch = _is_started_by_handler.get() is not None
+        event = Event(CALL, label, _run.get(), varies, handles_error, is_in_branch)
         self.history.events.append(event)
         self.note(f"calls {label}")
         yield
@@ -438,7 +439,7 @@ class Context:
 
 
 def _is_in_handler():
-    return isinstance(sys.exception(), ERRORS) or _is_started_by_handler.get()
+    return isinstance(sys.exception(), ERRORS) or bool(_is_started_by_handler.get())
 
 
 def gather(*branches, **options):

@@ -78,6 +78,12 @@ EXAMPLES = {
     "a call in a branch of a handler, and one in its place": Scenario(
         (Try((Children(), FAILING), "Exception", (Branches((Enqueue(),)),), raises_again=True), Branches((Enqueue(),)))
     ),
+    "a changed child whose error is caught": Scenario(
+        (Try((Loop((Publish(), Sleep()), ("b", "ab")),), "Exception", ()),)
+    ),
+    "a branch in the `finally` of a wait": Scenario(
+        (Try((Branches((Wait(), Children())),), cleanup=(Branches((Children(),)),)),)
+    ),
     "a varying argument in a branch": Scenario((Branches((Enqueue(varies=True),)), Sleep())),
     "a handler after a `finally` that a failure has run": Scenario(
         (Try((FAILING,), cleanup=(Enqueue(),)), Try((FAILING,), "Exception", (Enqueue(), Sleep())))

@@ -36,6 +36,7 @@ class Event:
     run: Run | None = None
     varies: bool = False
     handles_error: bool = False
+    is_in_branch: bool = False
     has_returned: bool = False
 
 
@@ -64,8 +65,11 @@ class History:
     @property
     def has_changed_data(self):
         varying = Counter(event.label for event in self.events if event.varies)
-        has_changed_rows = any(len(set(self.reads[label])) > 1 for label in self.unsaved_reads)
-        return has_changed_rows or any(calls > 1 for calls in varying.values())
+        return self.has_changed_rows or any(calls > 1 for calls in varying.values())
+
+    @property
+    def has_changed_rows(self):
+        return any(len(set(self.reads[label])) > 1 for label in self.unsaved_reads)
 
     @property
     def has_changed_answers(self):

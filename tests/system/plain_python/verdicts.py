@@ -116,13 +116,17 @@ class _Verdict:
 
     def _excess(self, allowed):
         events = self._history.events
-        repeats = Counter(event.label for event in events if allowed[event.label] and _may_be_repeated(event))
+        repeats = Counter(event.label for event in events if allowed[event.label] and self._may_repeat(event))
         for label in self._history.effects - allowed - repeats:
             # Equal calls cannot be told apart, so those of different runs cannot be counted.
             if not (label.startswith(SHARED_LABEL) and self._history.has_changed_answers):
                 rule = "repeated" if allowed[label] else "surplus"
                 return self._finding(rule, f"{label} happens {allowed[label]} times")
         return None
+
+    def _may_repeat(self, event):
+        # With other arguments, and on a path that changed data has chosen, nothing shows that a call is the same one.
+        return _may_be_repeated(event) or (event.varies and event.is_in_branch and self._history.has_changed_rows)
 
     def other_ending(self, run):
         ending = self._history.ending

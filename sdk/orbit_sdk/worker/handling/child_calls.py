@@ -74,10 +74,21 @@ def publish_child(
     keys, steps = parent._child_keys, parent._steps
     scope = check.scope(None if steps is None else steps.place.owning_step)
     if given_key is None and (keys.is_in_branch() or _is_in_exception_handler(parent, check)):
-        return (yield from _Publication(parent, build(), check, is_in_transaction, pause).run_by_content(scope))
-    key = keys.next_numbered(scope) if given_key is None else keys.of_caller(given_key)
-    publication = _Publication(parent, build(), check, is_in_transaction, pause)
-    return (yield from publication.run(key, is_derived=given_key is None))
+        work = _Publication(parent, build(), check, is_in_transaction, pause).run_by_content(scope)
+    else:
+        key = keys.next_numbered(scope) if given_key is None else keys.of_caller(given_key)
+        work = _Publication(parent, build(), check, is_in_transaction, pause).run(key, is_derived=given_key is None)
+    try:
+        return (yield from work)
+    except IdempotencyConflict as conflict:
+        if given_key is not None or steps is None or workflow_calls.current() is None:
+            raise
+        # A workflow that catches this would succeed without the child.
+        raise steps.ending.stop(child_changed()) from conflict
+
+
+def child_changed() -> Fail:
+    return Fail(STEP_CHANGED, "an earlier attempt published another child at this position: pass a key=")
 
 
 def _is_in_exception_handler(parent: CancellableParent, check: CancelCheck) -> bool:

@@ -29,10 +29,15 @@ from orbit_sdk.models import attempt_scope, workflow_calls
 from orbit_sdk.models.tasks import Accepted, RetryPolicy, SubmitTask, checked_retry
 from orbit_sdk.worker.databases.django_connections import is_in_a_django_project
 from orbit_sdk.worker.handling.atomic import atomic_step
-from orbit_sdk.worker.handling.child_calls import gather_children, has_separate_transaction, publish_child
+from orbit_sdk.worker.handling.child_calls import (
+    child_changed,
+    gather_children,
+    has_separate_transaction,
+    publish_child,
+)
 from orbit_sdk.worker.handling.child_types import apublish_method, child_method, gather_method, publish_method
 from orbit_sdk.worker.handling.logs import ContextLog
-from orbit_sdk.worker.outcomes import STEP_CHANGED, Cancelled, Died, Fail, Suspended, clean_message
+from orbit_sdk.worker.outcomes import Cancelled, Died, Fail, Suspended, clean_message
 from orbit_sdk.worker.workflows.caller import OfferedTask as OfferedTask
 from orbit_sdk.worker.workflows.cancellation import REQUESTED, CancelCheck, Cancellation
 from orbit_sdk.worker.workflows.children import ChildKeys, TaskDefinition, adopt, build_child
@@ -483,7 +488,7 @@ class Context:
 
         Raises ApiError if Orbit rejects the child: FailedPrecondition if this is no longer the parent's current
         attempt, or IdempotencyConflict if an earlier attempt used the key for another task or other arguments.
-        Without `key`, an uncaught conflict fails the task with STEP_CHANGED.
+        Without `key`, a conflict fails the task with STEP_CHANGED, and in a workflow it does so even if it is caught.
         """
         build = partial(build_child, self, handler, payload, options)
         check = self._cancellation.check_for_caller()
@@ -524,7 +529,7 @@ class Context:
             except Died as crash:  # A test has simulated a crash.
                 return crash
         if error in self._conflicts:
-            return Fail(STEP_CHANGED, "an earlier attempt published another child at this position: pass a key=")
+            return child_changed()
         return error
 
     @child_method

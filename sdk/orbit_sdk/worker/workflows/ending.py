@@ -17,6 +17,7 @@ from orbit_sdk.worker.outcomes import (
     Snooze,
     Suspended,
     Unknown,
+    leaves_of,
     prevailing_snooze,
 )
 from orbit_sdk.worker.workflows import suspension
@@ -51,8 +52,8 @@ class Ending:
         self.snoozes: list[Snooze] = []
         self._change: Fail | None = None  # such as STEP_CHANGED, which ends the attempt even if the task catches it
         self._has_own_wait = False  # A wait has raised its exception in the handler itself, and not in a branch.
-        # The steps in which a thread has begun to wait. None stands for the handler.
-        self._waiting_in_threads: set[str | None] = set()
+        # The code whose threads have begun to wait: its call in a pool, and its step. None stands for the handler's.
+        self._starters_of_waits: set[tuple[object, str | None]] = set()
 
     def raise_if_ending(self) -> None:
         """Raise again if the attempt is ending, for a hand-back, a step's backoff or snooze, or STEP_CHANGED.
@@ -84,8 +85,10 @@ class Ending:
 
     def has_received_wait(self) -> bool:
         # Nothing shows which thread has read the outcome of another, so the code that may have started it counts.
-        may_have_joined_thread = self._place.current in self._waiting_in_threads and not self._place.is_in_branch()
-        return attempt_scope.current().is_suspended or may_have_joined_thread
+        scope = attempt_scope.current()
+        own_calls = scope.pool_calls[-1:] if self._place.is_in_branch() else (None,)
+        may_have_joined_thread = any((call, self._place.owning_step) in self._starters_of_waits for call in own_calls)
+        return scope.is_suspended or may_have_joined_thread or _is_suspension(scope.starter_error)
 
     def raise_wait(self) -> None:
         self.raise_if_ending()
@@ -99,7 +102,8 @@ class Ending:
         except Suspended:
             self._has_own_wait |= not self._place.is_in_branch() and not self.has_received_wait()
             if self._place.is_in_branch() and not self._place.in_coroutine:
-                self._waiting_in_threads.add(workflow_calls.step_name())
+                starters = (None, *attempt_scope.current().pool_calls[:-1])
+                self._starters_of_waits.update((starter, workflow_calls.step_name()) for starter in starters)
             suspension.mark()
             raise
         except Fail as failure:
@@ -112,7 +116,9 @@ class Ending:
         """Suspend code that fails for want of a wait's outcome. As plain Python, it would still be waiting."""
         try:
             yield
-        except Exception:
+        except (Exception, BaseExceptionGroup) as error:
+            if not isinstance(error, Exception) and not _awaits_cleanup(error):
+                raise
             # The handler's mark may have ended with an inner scope.
             is_waiting = self.has_received_wait() or (self._has_own_wait and not self._place.is_in_branch())
             if is_waiting and not self._place.is_in_once_step and self.open_step_error is None:
@@ -206,6 +212,19 @@ class Ending:
 def exception_changed(name: str, error: Exception) -> Fail:
     problem = f"the task raised {type(error).__name__} instead of handling the recorded exception of step {name!r}"
     return Fail(STEP_CHANGED, f"{problem}: keep that exception's class, and read only its JSON attributes")
+
+
+def _awaits_cleanup(group: BaseExceptionGroup[BaseException]) -> bool:
+    """Whether a TaskGroup has failed, but a branch that it has cancelled for that reason waits in its cleanup."""
+    waits = [leaf for leaf in leaves_of(group) if not isinstance(leaf, Exception)]
+    return all(isinstance(wait, Suspended) for wait in waits) and any(map(is_in_cancelled_code, waits))
+
+
+def is_in_cancelled_code(error: BaseException | None) -> bool:
+    """Whether `error` is asyncio's cancel, or was raised while that was being handled."""
+    while error is not None and not isinstance(error, asyncio.CancelledError):
+        error = error.__context__
+    return error is not None
 
 
 def _is_suspension(error: BaseException | None) -> bool:

@@ -47,7 +47,7 @@ from orbit_sdk.worker.workflows.caller import OfferedTask
 from orbit_sdk.worker.workflows.cancellation import NO_CANCEL, CancelCheck
 from orbit_sdk.worker.workflows.caught_exceptions import CaughtExceptions
 from orbit_sdk.worker.workflows.child_matching import Children
-from orbit_sdk.worker.workflows.ending import Ending, exception_changed
+from orbit_sdk.worker.workflows.ending import Ending, exception_changed, is_in_cancelled_code
 from orbit_sdk.worker.workflows.gathering import Gather, GatherNames, Gathers, children_changed
 from orbit_sdk.worker.workflows.journal import Journal, ReportStep
 from orbit_sdk.worker.workflows.patches import PATCH_PREFIX, Patches
@@ -419,7 +419,12 @@ class Steps:
         """
         # Undoing has a scope of its own, so that a replay does not mistake its children for the regular ones.
         scope, in_branch = check.scope(self.place.owning_step), self.place.is_in_branch()
-        former_scope = check.scope(self.place.current)  # Release 2.0.0 left a pool's gathers out of their step.
+        # Timing decides where a branch is cancelled, so another attempt may reach other cleanup code, or none.
+        handled = sys.exception() or attempt_scope.current().starter_error
+        is_cleanup = in_branch and not check.is_undo and is_in_cancelled_code(handled)
+        if is_cleanup:
+            scope = f"{scope or ''}\ncleanup"
+        former_scope = check.scope(self.place.current)  # Release 2.0.0 had no other scopes in a branch.
         if scope != former_scope and self._gather_names.is_begun_in_branch(children, former_scope):
             scope = former_scope
         is_named_after_children = given is None and in_branch
@@ -433,7 +438,7 @@ class Steps:
             if not children.tasks:
                 if strict and step_codec.is_gather(self.done.get(name)):
                     raise children_changed(name)
-            elif is_named_after_children and name not in self.done:
+            elif is_named_after_children and not is_cleanup and name not in self.done:
                 are_behind = partial(self._gather_names.has_unreached, scope)
                 yield from self.wait_for_branches(are_behind, children_changed(name), check, self._pause)
             return name
@@ -482,8 +487,8 @@ class Steps:
     @property
     def may_be_in_step(self) -> bool:
         """Whether the caller is inside a step, or in a thread that a step may have started."""
-        # Threads do not inherit `current`, so any running step may have started this one.
-        return self.place.current is not None or (bool(self._running) and current_task() is None)
+        is_outside_pool = workflow_calls.current() is None and current_task() is None  # It has inherited nothing.
+        return self.place.owning_step is not None or (bool(self._running) and is_outside_pool)
 
     def gather(self, gather: Gather, check: CancelCheck = NO_CANCEL) -> Work:
         self._use_outside_once_step(gather.name)

@@ -86,6 +86,25 @@ def test_a_pool_waits_for_every_thread_although_one_has_failed(project, in_step)
     assert (sent, project.outcome) == (["shipped"], "ValueError")
 
 
+def test_nothing_is_paid_before_an_approval_in_the_thread_of_a_thread(project):
+    def body(context):
+        def order():
+            with ThreadPoolExecutor() as pool:
+                pool.submit(context.wait_for, "approval")
+            context.using(once=True).step("pay", receipt, "paid")
+
+        def other_order():
+            time.sleep(0.05)
+            context.step("other", receipt, "other")
+
+        in_threads(order, other_order)
+
+    project.start(body)
+    assert sent == ["other"]
+    approve(project)
+    assert (sent, project.outcome) == (["other", "paid"], "SUCCEEDED")
+
+
 def test_a_finally_block_that_reads_an_outstanding_answer_waits_for_it(project):
     def body(context):
         try:
@@ -211,6 +230,22 @@ def test_a_failure_in_a_task_group_ends_the_wait_beside_it(project):
 
     project.start(body)
     assert (sent, project.outcome) == (["declined"], "SUCCEEDED")
+
+
+def test_a_task_group_fails_only_after_the_wait_of_a_cancelled_branchs_cleanup(project):
+    async def body(context):
+        async def hold():
+            try:
+                await asyncio.sleep(60)
+            finally:
+                await context.wait_for("approval")
+                await context.step("release", receipt, "released")
+
+        await in_two_branches(lambda: context.step("charge", fail), hold)
+
+    project.start(body, retry=1)
+    approve(project)
+    assert (sent, project.outcome) == (["released"], "ExceptionGroup")
 
 
 def test_a_step_can_await_a_waiting_task_of_a_group(project):

@@ -84,6 +84,9 @@ EXAMPLES = {
     "a branch in the `finally` of a wait": Scenario(
         (Try((Branches((Wait(), Children())),), cleanup=(Branches((Children(),)),)),)
     ),
+    "a child in the `finally` of a branch": Scenario(
+        (Branches((Try((FAILING,), cleanup=(Publish(),)), Publish(), Sleep())),)
+    ),
     "a varying argument in a branch": Scenario((Branches((Enqueue(varies=True),)), Sleep())),
     "a handler after a `finally` that a failure has run": Scenario(
         (Try((FAILING,), cleanup=(Enqueue(),)), Try((FAILING,), "Exception", (Enqueue(), Sleep())))

@@ -58,6 +58,7 @@ class PlainRun:
         self.error = None
         self.options = []  # how many there were at each choice
         self.ungathered = []
+        self.maybe_undescribed = set()  # those of them whose branch may have stopped earlier
         self._program = program
         self._history = history
         self._choices = choices
@@ -214,13 +215,14 @@ class PlainRun:
         before = self._before
         branches = []
         for function in functions:
-            start, error = len(self.happenings), None
+            start, error, earlier = len(self.happenings), None, set(self.ungathered)
             self._before = before
             try:
                 _finish(function())
             except Exception as raised:
                 error = raised
-            branches.append(SimpleNamespace(happenings=self.happenings[start:], error=error))
+            ungathered = set(self.ungathered) - earlier
+            branches.append(SimpleNamespace(happenings=self.happenings[start:], error=error, ungathered=ungathered))
         self._before = before.union(*(branch.happenings for branch in branches))
         return branches
 
@@ -232,6 +234,7 @@ class PlainRun:
         first = self._choose(failed)
         for branch in branches:
             if branch is not first:
+                self.maybe_undescribed |= branch.ungathered
                 for happening in branch.happenings:
                     happening.is_optional = True
         self._branch_errors += [branch.error for branch in failed if branch is not first]

@@ -97,7 +97,7 @@ class _Verdict:
     def missing(self, run):
         required = run.effects(with_optional=False)
         if run.error is None:
-            required.update(run.ungathered)
+            required.update(set(run.ungathered) - run.maybe_undescribed)
         for label in required - self._history.effects:
             return self._finding("missing", f"{_listed(required)}, but {label} is missing")
         return None

@@ -33,12 +33,14 @@ from orbit_sdk.worker.workflows.branches import current_task
 from orbit_sdk.worker.workflows.call_records import HIDDEN, CallRecord, Cancels, comparable, shown_arguments
 from orbit_sdk.worker.workflows.caller import Caller
 from orbit_sdk.worker.workflows.cancellation import CancelCheck, Cancellation
+from orbit_sdk.worker.workflows.ending import is_in_cancelled_code
 from orbit_sdk.worker.workflows.step_codec import digest
 from orbit_sdk.worker.workflows.steps import Steps
 from orbit_sdk.worker.workflows.suspension import lineage_of
 from orbit_sdk.worker.workflows.work import CoroutineSteps, Work, aperform, perform
 
 _CHILD = "child "  # begins the ID of a child's record, which ends with the suffix of its key
+_CLEANUP = "cleanup"  # the place of all calls in a cancelled branch
 _ADVICE = (
     "Compute varying arguments, and the data that decides which calls are made, in a step. To continue, restore the "
     "earlier call and replay the task. Or replay it with --skip-changed-calls, to take this call for the earlier one"
@@ -58,6 +60,11 @@ class _Position(NamedTuple):
     @property
     def error(self) -> BaseException | None:
         return self.starter_error if self.handled is None else self.handled
+
+    @property
+    def is_cleanup(self) -> bool:
+        """Whether asyncio has cancelled its branch. Timing decides where, so another attempt may make other calls."""
+        return self.is_in_branch and not self.check.is_undo and is_in_cancelled_code(self.error)
 
     @property
     def circumstances(self) -> tuple[bool, str | None]:
@@ -185,8 +192,10 @@ class Enqueues:
 
     def _describe(self, call: Call, position: _Position, *, is_child: bool = False) -> tuple[str, CallRecord]:
         """Return the name under which the call is counted, and its record without an ID."""
+        # A `finally` block makes the same calls, whether or not its branch was cancelled.
+        circumstances = (False, None) if position.is_cleanup else position.circumstances
         series_by_name = {
-            name: digest([ascii((name, *position.circumstances, position.is_in_branch, is_child))])
+            name: digest([ascii((name, *circumstances, position.is_in_branch, is_child))])
             for name in (call.task, *call.aliases)
         }
         # After a deploy has renamed the task, its series continues under the former name.
@@ -197,6 +206,8 @@ class Enqueues:
         return name, CallRecord("", series_by_name[name], arguments, place, shown, lineage_of(position.task))
 
     def _place_of(self, position: _Position) -> str:
+        if position.is_cleanup:
+            return _CLEANUP
         # Only some attempts start a handler's branch, so its calls must not stand for those of the usual path.
         starter = [] if position.starter_error is None else [type(position.starter_error).__name__]
         return digest(self.steps.exception_records(position.error) or [position.follows, *starter])
@@ -214,7 +225,7 @@ class Enqueues:
     ) -> CallRecord:
         """Find the call among the unreached ones, because its number depends on timing, or on which steps fail."""
         name, record = self._describe(call, position, is_child=child_id is not None)
-        earlier = self._records.unreached_equal(record)
+        earlier = self._records.unreached_equal(record) or self._same_child(child_id, record)
         if earlier is not None:
             self._records.reach(earlier)
             record = earlier
@@ -228,10 +239,15 @@ class Enqueues:
             self._records.add_handler(record.id, position.error)
         return record
 
+    def _same_child(self, child_id: str | None, record: CallRecord) -> CallRecord | None:
+        """Find a child that was recorded in other circumstances, as by a `finally` block after a failure."""
+        earlier = None if child_id is None else self._records.get(child_id)
+        return earlier if earlier is not None and earlier.arguments == record.arguments else None
+
     def _require_new(self, call: Call, record: CallRecord, position: _Position, *, can_wait: bool) -> None:
         earlier = self._records.unreached_in_place_of(record)
         # Equal calls are interchangeable, so another branch may have taken the record of this one.
-        if earlier is None or (position.is_in_branch and self._records.has_had_equal(record)):
+        if earlier is None or position.is_cleanup or (position.is_in_branch and self._records.has_had_equal(record)):
             return
         if position.is_in_branch and can_wait:
             raise _MayBeChanged(call, record)

@@ -244,14 +244,14 @@ class GatherNames:
 
     @cached_property
     def _expected(self) -> list[str]:
-        """The recorded gathers, except those that began on the way to a failure. Its step may now succeed."""
+        """The recorded gathers, except those that began on the way to a failure, or in a cancelled branch."""
         recorded, expected = set(self._recorded), []
         coming_releases: set[str] = set()
         for name in self._done:
             if (release := step_codec.release_name(name)) in self._done:
                 coming_releases.add(release)
             coming_releases.discard(name)
-            if name in recorded and not coming_releases:
+            if name in recorded and not coming_releases and step_codec.cleanup_name(name) not in self._done:
                 expected.append(name)
         return expected
 

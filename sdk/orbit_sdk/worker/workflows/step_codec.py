@@ -12,7 +12,7 @@ from hashlib import blake2b
 from typing import Any, Final, Literal, Self, TypeGuard
 
 from orbit_sdk.contract.gathers import packed, unpacked
-from orbit_sdk.contract.limits import SIGNAL_PREFIX
+from orbit_sdk.contract.limits import CALLS_PREFIX, SIGNAL_PREFIX
 from orbit_sdk.encoding.text_forms import format_instant, parse_instant
 from orbit_sdk.worker.workflows.exception_records import ExceptionRecord
 
@@ -208,6 +208,11 @@ def exception_name(step: str, number: int) -> str:
 
 def release_name(exception: str) -> str:
     return f"{exception}:released"
+
+
+def cleanup_name(gather: str) -> str:
+    """Name the record which says that a cancelled branch has begun this gather."""
+    return f"{CALLS_PREFIX}cleanup {digest([gather])}"
 
 
 def is_gather(value: object) -> TypeGuard[dict[str, Any]]:

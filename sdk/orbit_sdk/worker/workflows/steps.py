@@ -422,9 +422,7 @@ class Steps:
         # Timing decides where a branch is cancelled, so another attempt may reach other cleanup code, or none.
         handled = sys.exception() or attempt_scope.current().starter_error
         is_cleanup = in_branch and not check.is_undo and is_in_cancelled_code(handled)
-        if is_cleanup:
-            scope = f"{scope or ''}\ncleanup"
-        former_scope = check.scope(self.place.current)  # Release 2.0.0 had no other scopes in a branch.
+        former_scope = check.scope(self.place.current)  # Release 2.0.0 left a pool's gathers out of their step.
         if scope != former_scope and self._gather_names.is_begun_in_branch(children, former_scope):
             scope = former_scope
         is_named_after_children = given is None and in_branch
@@ -438,7 +436,10 @@ class Steps:
             if not children.tasks:
                 if strict and step_codec.is_gather(self.done.get(name)):
                     raise children_changed(name)
-            elif is_named_after_children and not is_cleanup and name not in self.done:
+            elif is_named_after_children and is_cleanup:
+                if step_codec.cleanup_name(name) not in self.done:
+                    yield self._journal.send(step_codec.cleanup_name(name), {})
+            elif is_named_after_children and name not in self.done:
                 are_behind = partial(self._gather_names.has_unreached, scope)
                 yield from self.wait_for_branches(are_behind, children_changed(name), check, self._pause)
             return name

@@ -248,6 +248,35 @@ def test_a_task_group_fails_only_after_the_wait_of_a_cancelled_branchs_cleanup(p
     assert (sent, project.outcome) == (["released"], "ExceptionGroup")
 
 
+@pytest.mark.parametrize("how", ["call", "publish", "gather"])
+@pytest.mark.parametrize("cancels", [(True, False), (False, True)])
+def test_a_finally_block_has_its_effect_once_whether_or_not_its_branch_is_cancelled(project, how, cancels):
+    send = project.sender()
+
+    async def body(context):
+        async def hold():
+            try:
+                await asyncio.sleep(0.05)
+            finally:
+                if how == "call":
+                    await send.later("released")
+                elif how == "publish":
+                    await context.apublish(send.task, ["released"])
+                else:
+                    await context.gather([context.child(send.task, ["released"])])
+
+        branch = asyncio.create_task(hold())
+        await asyncio.sleep(0.01)
+        if cancels[context.attempt > 1]:
+            branch.cancel()
+        await asyncio.wait([branch])
+        await context.sleep("pause", 60)
+
+    project.start(body)
+    project.run()
+    assert (sent, project.outcome) == (["released"], "SUCCEEDED")
+
+
 def test_a_step_can_await_a_waiting_task_of_a_group(project):
     async def body(context):
         async with asyncio.TaskGroup() as group:

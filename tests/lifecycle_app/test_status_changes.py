@@ -12,7 +12,7 @@ from lifecycle_app.states import Decision, IntentState
 from tasks_app import ids
 from tasks_app.errors import FailedPrecondition, Unavailable, UpstreamFailed
 from tasks_app.instants import US_PER_SECOND, process_now_us
-from tests.lifecycle_app.site import GID, Site, confirm, failure, progress
+from tests.lifecycle_app.site import GID, Site, alive, confirm, failure, progress
 from tests.support.receiver import Receiver
 
 pytestmark = pytest.mark.each_engine
@@ -141,6 +141,7 @@ def walk(site: Site):
         yield download, step
     possible, tried = {("SUBMITTED", "complete")}, set()
     while possible - tried:
+        alive(site.owner)  # On a slow machine, the walk outlasts one heartbeat.
         _, status = download.truth()
         pairs = [(status, step) for step in download.possible_steps()]
         possible.update(pairs)

@@ -32,6 +32,7 @@ def test_combined_features_keep_the_rules(outbox, seed):
 
 @needs_a_server
 @pytest.mark.smoke
+@pytest.mark.timeout(900)  # It makes two runs.
 def test_a_seed_repeats_its_run(outbox):
     first, second = run(plan_of(0)), run(plan_of(0))
 

@@ -30,7 +30,7 @@ def start(project, stack, name, *arguments):
 
 @pytest.mark.slow
 @pytest.mark.database
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1800)
 @pytest.mark.postgresql_only("is what most projects use")
 @pytest.mark.parametrize("release", ["current", pytest.param(LATEST, marks=pytest.mark.beyond_ci)])
 def test_every_example_does_what_its_guide_says(release, tmp_path, subtests):

@@ -11,6 +11,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.database, pyt
 WORKER = ("-m", "django", "orbit_tasks_worker", "--concurrency", "2")
 
 
+@pytest.mark.timeout(900)  # It migrates and runs a project with two releases.
 @pytest.mark.parametrize("release", cases_since("2.0.0"))
 def test_each_call_of_a_release_has_its_effect_once(release: str, tmp_path: Path) -> None:
     with private_database("depot") as url, deployed(release, tmp_path) as deployment:

@@ -217,10 +217,10 @@ def exception_changed(name: str, error: Exception) -> Fail:
 def _awaits_cleanup(group: BaseExceptionGroup[BaseException]) -> bool:
     """Whether a TaskGroup has failed, but a branch that it has cancelled for that reason waits in its cleanup."""
     waits = [leaf for leaf in leaves_of(group) if not isinstance(leaf, Exception)]
-    return all(isinstance(wait, Suspended) for wait in waits) and any(map(is_in_cancelled_code, waits))
+    return all(isinstance(wait, Suspended) for wait in waits) and any(map(_is_in_cancelled_code, waits))
 
 
-def is_in_cancelled_code(error: BaseException | None) -> bool:
+def _is_in_cancelled_code(error: BaseException | None) -> bool:
     """Whether `error` is asyncio's cancel, or was raised while that was being handled."""
     while error is not None and not isinstance(error, asyncio.CancelledError):
         error = error.__context__

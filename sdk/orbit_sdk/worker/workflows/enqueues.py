@@ -33,7 +33,6 @@ from orbit_sdk.worker.workflows.branches import current_task
 from orbit_sdk.worker.workflows.call_records import HIDDEN, CallRecord, Cancels, comparable, shown_arguments
 from orbit_sdk.worker.workflows.caller import Caller
 from orbit_sdk.worker.workflows.cancellation import CancelCheck, Cancellation
-from orbit_sdk.worker.workflows.ending import is_in_cancelled_code
 from orbit_sdk.worker.workflows.step_codec import digest
 from orbit_sdk.worker.workflows.steps import Steps
 from orbit_sdk.worker.workflows.suspension import lineage_of
@@ -64,7 +63,7 @@ class _Position(NamedTuple):
     @property
     def is_cleanup(self) -> bool:
         """Whether asyncio has cancelled its branch. Timing decides where, so another attempt may make other calls."""
-        return self.is_in_branch and not self.check.is_undo and is_in_cancelled_code(self.error)
+        return self.is_in_branch and not self.check.is_undo and isinstance(self.error, asyncio.CancelledError)
 
     @property
     def circumstances(self) -> tuple[bool, str | None]:

@@ -47,7 +47,7 @@ from orbit_sdk.worker.workflows.caller import OfferedTask
 from orbit_sdk.worker.workflows.cancellation import NO_CANCEL, CancelCheck
 from orbit_sdk.worker.workflows.caught_exceptions import CaughtExceptions
 from orbit_sdk.worker.workflows.child_matching import Children
-from orbit_sdk.worker.workflows.ending import Ending, exception_changed, is_in_cancelled_code
+from orbit_sdk.worker.workflows.ending import Ending, exception_changed
 from orbit_sdk.worker.workflows.gathering import Gather, GatherNames, Gathers, children_changed
 from orbit_sdk.worker.workflows.journal import Journal, ReportStep
 from orbit_sdk.worker.workflows.patches import PATCH_PREFIX, Patches
@@ -421,7 +421,7 @@ class Steps:
         scope, in_branch = check.scope(self.place.owning_step), self.place.is_in_branch()
         # Timing decides where a branch is cancelled, so another attempt may reach other cleanup code, or none.
         handled = sys.exception() or attempt_scope.current().starter_error
-        is_cleanup = in_branch and not check.is_undo and is_in_cancelled_code(handled)
+        is_cleanup = in_branch and not check.is_undo and isinstance(handled, asyncio.CancelledError)
         former_scope = check.scope(self.place.current)  # Release 2.0.0 left a pool's gathers out of their step.
         if scope != former_scope and self._gather_names.is_begun_in_branch(children, former_scope):
             scope = former_scope

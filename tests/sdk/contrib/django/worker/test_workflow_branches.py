@@ -277,6 +277,34 @@ def test_a_finally_block_has_its_effect_once_whether_or_not_its_branch_is_cancel
     assert (sent, project.outcome) == (["released"], "SUCCEEDED")
 
 
+@pytest.mark.parametrize("how", ["call", "publish", "gather"])
+def test_the_handler_of_a_steps_timeout_in_a_branch_has_its_effect_once(project, how):
+    send = project.sender()
+
+    async def ask_model():
+        async with asyncio.timeout(0.01):
+            await asyncio.sleep(60)
+
+    async def body(context):
+        async def ask():
+            try:
+                await context.step("ask", ask_model)
+            except TimeoutError:
+                if how == "call":
+                    await send.later("alert")
+                elif how == "publish":
+                    await context.apublish(send.task, ["alert"])
+                else:
+                    await context.gather([context.child(send.task, ["alert"])])
+
+        await asyncio.gather(ask())
+        await context.sleep("pause", 60)
+
+    project.start(body)
+    project.run()
+    assert (sent, project.outcome) == (["alert"], "SUCCEEDED")
+
+
 def test_a_step_can_await_a_waiting_task_of_a_group(project):
     async def body(context):
         async with asyncio.TaskGroup() as group:

@@ -307,6 +307,10 @@ class Logged(Reply): ...
 class InquiriesDue(_Frame, tag="inquiries_due"): ...
 
 
+# Asks for any message, such as `heartbeat`, to show that the worker is alive before a task is started for it.
+class Probe(_Frame): ...
+
+
 class Inquiry(_Part):
     inquiry_id: UncheckedId
     # What the worker must check: whether the task, its open step or its atomic transaction has taken effect.
@@ -333,7 +337,7 @@ class Answered(Reply):
 
 
 ItemsReply = Started | Renewed | Stepped | Fetched | Finished | Released
-Notification = Offer | Revoke | Cancel | InquiriesDue | NodeDrain | Drained | NodeError
+Notification = Offer | Probe | Revoke | Cancel | InquiriesDue | NodeDrain | Drained | NodeError
 ServerMessage = Welcome | HeartbeatAck | Resized | Draining | ItemsReply | Logged | Inquired | Answered | Notification
 
 # The type of the reply to each type of a worker's message.

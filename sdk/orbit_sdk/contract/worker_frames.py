@@ -127,6 +127,9 @@ class Hello(Frame, kw_only=True):
     start_unsafe: Annotated[
         bool, doc("While it has a reserve, offers of tasks that are not safe to repeat can include `started` too.")
     ] = False
+    probes: Annotated[
+        bool, doc("It answers `probe`, so any offer for a free slot can include `started`. It needs `start_on_offer`.")
+    ] = False
     steps: Annotated[bool, doc("Tasks with recorded steps are offered only to workers that set this.")] = False
     step_pages: Annotated[bool, doc("The worker reads steps in pages, with `fetch`. It needs `steps`.")] = False
     logs: Annotated[bool, doc("The worker can send `log` if `welcome` includes `log_bytes_max`.")] = False

@@ -76,6 +76,7 @@ class Profile:
             sdk=f"orbit-sdk/{VERSION} python{application}",
             start_on_offer=may_start and has_slot_for_every_offer,
             start_unsafe=True,
+            probes=True,
             logs=True,
             steps=True,
             step_pages=True,

@@ -215,6 +215,8 @@ class WorkerProtocol:
 
     def _on_notification(self, message: server_frames.ServerMessage | str, now: float) -> None:
         match message:
+            case server_frames.Probe():
+                self.connection.next_heartbeat_at = now
             case server_frames.Cancel():
                 self._on_cancel(message)
             case server_frames.Revoke():

@@ -1,8 +1,8 @@
 """Keeps a worker connected. `Connector` opens each WebSocket, and `Link` carries frames between it and the protocol.
 
-The *writer* is the asyncio task that sends the protocol's frames whenever it is woken. `Link.run` ends when the server
-confirms a drain with `drained`. A draining worker without a connection stops once it is *idle*: leaving would lose no
-result.
+The link sends the protocol's frames after it has received some, and when it is asked to. `Link.run` ends when the
+server confirms a drain with `drained`. A draining worker without a connection stops once it is *idle*: leaving would
+lose no result.
 """
 
 import asyncio
@@ -12,6 +12,8 @@ import json
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
+from typing import cast
 
 from websockets import exceptions
 from websockets.asyncio.client import ClientConnection, connect
@@ -27,6 +29,7 @@ from orbit_sdk.encoding.names import is_id
 from orbit_sdk.encoding.redaction import HiddenFrames
 from orbit_sdk.encoding.wire import explain_path, explain_response, is_login_page
 from orbit_sdk.errors import ConnectionLost, OrbitError
+from orbit_sdk.worker.direct_socket import DirectSocket
 from orbit_sdk.worker.running.system.forks import detach_on_fork
 from orbit_sdk.worker.session.connection import ConnectionState
 from orbit_sdk.worker.session.lease_clock import elapsed
@@ -61,19 +64,17 @@ class Link:
         *,
         on_welcome: Callable[[], None],
         on_frame: Callable[[], None],
-        on_writer_done: Callable[[asyncio.Task[None]], None],
+        on_crash: Callable[[BaseException], None],
     ) -> None:
         self._protocol = protocol
         self._connector = connector
         self._on_welcome = on_welcome
         self._on_frame = on_frame
-        self._on_writer_done = on_writer_done
+        self._on_crash = on_crash
         self._loop = asyncio.get_running_loop()
-        self._frames_due = asyncio.Event()
         self._review_timer: asyncio.TimerHandle | None = None
         self._exiting = asyncio.Event()
-        self._connection: ClientConnection | None = None
-        self._sending_since: float | None = None
+        self._connection: DirectSocket | None = None
         self._awaits_drained = False
 
     async def run(self) -> None:
@@ -100,8 +101,13 @@ class Link:
             if not self._exiting.is_set():
                 await self._connector.choose_node()
 
-    def wake_writer(self) -> None:
-        self._frames_due.set()
+    def send_now(self) -> None:
+        """Send the frames that are due. This may start handlers, so the protocol's callbacks must use `send_soon`."""
+        if self._connection is not None:
+            self._connection.advance()
+
+    def send_soon(self) -> None:
+        self._loop.call_soon(self.send_now)
 
     def reconnect(self) -> None:
         """Drop the connection, so that the next one announces the worker's changed queues or handlers."""
@@ -113,7 +119,7 @@ class Link:
 
     def exit(self) -> None:
         self._exiting.set()
-        self._frames_due.set()
+        self.send_soon()
         self._loop.call_later(CLOSE_SECONDS, self._abort_connection)  # In case the closing handshake hangs.
 
     def exit_if_nothing_to_drain(self) -> None:
@@ -121,8 +127,11 @@ class Link:
             self.exit()
 
     def abort_if_dead(self, now: float) -> None:
-        cannot_send = self._sending_since is not None and now - self._sending_since > SEND_SECONDS_MAX
-        if self._connection is not None and (cannot_send or self._protocol.connection.is_silent(now)):
+        if self._connection is None:
+            return
+        blocked_since = self._connection.blocked_since
+        cannot_send = blocked_since is not None and now - blocked_since > SEND_SECONDS_MAX
+        if cannot_send or self._protocol.connection.is_silent(now):
             self._abort_connection()
 
     def _abort_connection(self) -> None:
@@ -132,16 +141,12 @@ class Link:
     async def _serve_connection(self) -> None:
         """Return after an intended close, and raise ConnectionFailure otherwise."""
         websocket = await self._connector.open()
-        writer: asyncio.Task[None] | None = None
         try:
             await self._greet(websocket)
             self._connection = websocket
-            writer = asyncio.ensure_future(self._write(websocket))
-            writer.add_done_callback(self._on_writer_done)
-            self._frames_due.set()
-            while True:
-                self._receive(await websocket.recv())
-                self._frames_due.set()
+            await websocket.serve(partial(self._exchange, websocket))
+            await websocket.close()
+            await websocket.serve(partial(self._receive_until, websocket, _never))  # raises ConnectionClosed
         except ConnectionClosed as closed:
             self._raise_unless_intended(closed)
         except TimeoutError as error:
@@ -150,17 +155,15 @@ class Link:
             raise ConnectionFailure(str(violation), PROTOCOL_ERROR) from violation
         finally:
             self._connection = None
-            if writer is not None:
-                writer.cancel()
             with contextlib.suppress(ConnectionClosed):
                 await websocket.close()
 
-    async def _greet(self, websocket: ClientConnection) -> None:
-        hello = self._protocol.connected(elapsed())
-        await websocket.send(hello)
+    async def _greet(self, websocket: DirectSocket) -> None:
+        websocket.write([self._protocol.connected(elapsed())])
         async with asyncio.timeout(OPEN_SECONDS):
-            while not self._protocol.connection.is_established:
-                self._receive(await websocket.recv())
+            await websocket.serve(
+                partial(self._receive_until, websocket, lambda: self._protocol.connection.is_established)
+            )
         self._connector.on_welcome()
         self._on_welcome()
 
@@ -174,11 +177,14 @@ class Link:
             reason = f"{close_frame.code} {close_frame.reason}".strip()
             raise ConnectionFailure(reason, close_frame.code) from closed
 
-    def _receive(self, frame: str | bytes) -> None:
-        if not isinstance(frame, str):
-            raise ProtocolViolation("unexpected binary frame")
-        self._protocol.receive(frame, elapsed())
-        self._on_frame()
+    def _receive_until(self, websocket: DirectSocket, condition: Callable[[], bool]) -> bool:
+        """Pass the waiting messages to the protocol, and return whether one has made `condition` true."""
+        while (message := websocket.next_message()) is not None:
+            self._protocol.receive(message, elapsed())
+            self._on_frame()
+            if condition():
+                return True
+        return False
 
     def _is_done(self) -> bool:
         if self._exiting.is_set() or self._protocol.is_drained:
@@ -186,20 +192,19 @@ class Link:
         is_server_stopping = self._protocol.connection.state is ConnectionState.NODE_DRAINING
         return is_server_stopping and self._protocol.idle
 
-    async def _write(self, websocket: ClientConnection) -> None:
-        with contextlib.suppress(ConnectionClosed):
-            while True:
-                await self._frames_due.wait()
-                self._frames_due.clear()
-                for frame in self._protocol.frames(elapsed()):
-                    self._sending_since = elapsed()
-                    await websocket.send(frame)
-                self._sending_since = None
-                self._schedule_review()
-                if self._is_done():
-                    await websocket.close()
-                    return
-                self._limit_wait_for_drained()
+    def _exchange(self, websocket: DirectSocket) -> bool:
+        """Receive and send what is due, and return whether to close the connection."""
+        self._receive_until(websocket, _never)
+        if not websocket.is_writable:
+            return False
+        try:
+            websocket.write(self._protocol.frames(elapsed()))
+        except Exception as error:
+            self._on_crash(error)
+            return True
+        self._schedule_review()
+        self._limit_wait_for_drained()
+        return websocket.is_writable and self._is_done()
 
     def _limit_wait_for_drained(self) -> None:
         is_drain_acknowledged = self._protocol.state is State.DRAIN_ACKNOWLEDGED
@@ -208,7 +213,7 @@ class Link:
             self._loop.call_later(DRAINED_SECONDS, self.exit)
 
     def _schedule_review(self) -> None:
-        """Set a timer that wakes the writer when the protocol next reviews the size of its reserve.
+        """Set a timer that sends frames when the protocol next reviews the size of its reserve.
 
         If the protocol is backing off after an error (`retry_at`), it would send nothing, so the timer waits for that
         too.
@@ -219,7 +224,11 @@ class Link:
 
     def _on_review_due(self) -> None:
         self._review_timer = None
-        self._frames_due.set()
+        self.send_now()
+
+
+def _never() -> bool:
+    return False
 
 
 class WorkerRefused(OrbitError):
@@ -256,10 +265,12 @@ class Connector:
         self._old_urls: set[str] = set()  # the servers that were logged as too old
         self._violations = 0
 
-    async def open(self) -> ClientConnection:
+    async def open(self) -> DirectSocket:
         self._tried_urls.add(self.credentials.url)
         try:
-            return await open_websocket(self.credentials, open_seconds=OPEN_SECONDS, close_seconds=CLOSE_SECONDS)
+            websocket = await open_websocket(
+                self.credentials, open_seconds=OPEN_SECONDS, close_seconds=CLOSE_SECONDS, kind=DirectSocket
+            )
         except InvalidStatus as refusal:
             status = refusal.response.status_code
             explanation = orbits_explanation(refusal)
@@ -270,6 +281,7 @@ class Connector:
             raise self._failure_from_elsewhere(refusal) from refusal
         except (OSError, EOFError, TimeoutError, InvalidHandshake) as error:
             raise ConnectionFailure(str(error) or type(error).__name__) from error
+        return cast(DirectSocket, websocket)
 
     def _failure_from_orbit(self, status: int, explanation: str) -> ConnectionFailure:
         if status == http.client.NOT_FOUND:
@@ -363,7 +375,13 @@ class Connector:
         return WorkerRefused(f"{self.credentials.url} refuses this worker: {reason}{detail}")
 
 
-async def open_websocket(credentials: Credentials, *, open_seconds: float, close_seconds: float) -> ClientConnection:
+async def open_websocket(
+    credentials: Credentials,
+    *,
+    open_seconds: float,
+    close_seconds: float,
+    kind: type[ClientConnection] = ClientConnection,
+) -> ClientConnection:
     proxy = proxy_for(credentials.url) if credentials.use_proxy else None
     # The library's stack frames contain the token.
     with proxy_errors(credentials.url), HiddenFrames():
@@ -377,7 +395,7 @@ async def open_websocket(credentials: Credentials, *, open_seconds: float, close
             close_timeout=close_seconds,
             ping_interval=None,  # Heartbeats replace pings, because Orbit itself replies to them.
             max_size=FRAME_BYTES_MAX,
-            max_queue=1024,
+            create_connection=kind,
             proxy=proxy,  # Pass None too. Otherwise, websockets looks for a proxy in the environment.
         )
     detach_on_fork(websocket.transport.get_extra_info("socket"))

@@ -157,7 +157,7 @@ class Intake:
                 self._log_event("paused", running=self._protocol.slots.running)
             else:
                 self._log_event("resumed")
-            self._link.wake_writer()
+            self._link.send_soon()
 
     def update_pause(self) -> None:
         """Pause if the program asks, or too many attempts linger: each keeps a thread and perhaps a connection."""

@@ -92,7 +92,7 @@ class Runtime:
             self._connector,
             on_welcome=self._on_welcome,
             on_frame=self._on_frame,
-            on_writer_done=self._exit_if_crashed,
+            on_crash=self._crash,
         )
 
         self._inbox = Inbox(self.protocol, self._collect)
@@ -112,7 +112,7 @@ class Runtime:
             self.protocol.inquiries,
             handlers,
             self._runners.coroutines,
-            self._link.wake_writer,
+            self._link.send_soon,
             settings.with_traceback,
             self._publisher,
         )
@@ -226,7 +226,7 @@ class Runtime:
             for pool in self._pools:
                 pool.maintain(now)
             self.shutdown.follow_supervisor(now)
-            self._link.wake_writer()
+            self._link.send_soon()
             self._link.abort_if_dead(now)
             self._link.exit_if_nothing_to_drain()
             if self.protocol.draining:
@@ -270,16 +270,19 @@ class Runtime:
         # The slots of children that are still starting get no task yet.
         self.protocol.slots.unready = sum(pool.unready for pool in self._pools)
         self.shutdown.check_limits()  # Begin to drain at `--max-tasks` or `--max-memory`, before slots are refilled.
-        self._link.wake_writer()
+        self._link.send_now()
 
     def _exit_if_crashed(self, task: asyncio.Task[None]) -> None:
-        """End the run if the tick or the link's writer has raised, or the worker would stay connected and idle."""
+        """End the run if the tick has raised, or the worker would stay connected and idle."""
         if task.cancelled():
             return
         error = task.exception()
         if error is not None:
-            self._stopping.crash(error)
-            self._link.exit()
+            self._crash(error)
+
+    def _crash(self, error: BaseException) -> None:
+        self._stopping.crash(error)
+        self._link.exit()
 
     # -- Called by the connector and the link
 

@@ -26,8 +26,8 @@ from orbit_sdk.worker.databases.django_connections import is_in_a_django_project
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.decorator_order import refuse_outer_decorator
 from orbit_sdk.worker.handling.handlers import Handlers, RunIn
-from orbit_sdk.worker.internals import asgiref, optional, python
-from orbit_sdk.worker.internals.checking import expect, warn
+from orbit_sdk.worker.internals import asgiref, optional, python, websockets
+from orbit_sdk.worker.internals.checking import expect, require, warn
 from orbit_sdk.worker.internals.django import check_django
 from orbit_sdk.worker.reporting.events import EventLog
 from orbit_sdk.worker.reporting.json_output import use_json_output
@@ -438,6 +438,7 @@ def _queue_id_with_retries(credentials: Credentials, queue: str) -> str:
 def _check_libraries() -> None:
     """Check that Python and the libraries still have the private names that the worker uses."""
     warn(python.untested_version())
+    require(websockets.NAMES)
     expect(python.WORKER_NAMES)
     expect(optional.names_in_use())
     if is_in_a_django_project():

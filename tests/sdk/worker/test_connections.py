@@ -91,7 +91,7 @@ def test_a_link_reconnects_until_it_exits(node: FakeNode, interrupt: Callable[[L
     async def run() -> None:
         welcomes = asyncio.Semaphore(0)
         link = Link(
-            recorded.protocol, recorded.connector, on_welcome=welcomes.release, on_frame=Mock(), on_writer_done=Mock()
+            recorded.protocol, recorded.connector, on_welcome=welcomes.release, on_frame=Mock(), on_crash=Mock()
         )
         running = asyncio.create_task(link.run())
         await welcomes.acquire()

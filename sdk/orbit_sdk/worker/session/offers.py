@@ -55,6 +55,8 @@ class Offers:
 
     def fill_slots(self, now: float) -> None:
         slots = self._slots
+        if slots.next_offer() is None:
+            return
         unsent_finishes = self._outgoing.next_finishes()
         predecessors = (attempt for attempt in unsent_finishes if slots.can_hand_over(attempt))
         while (offer := slots.next_offer()) is not None:

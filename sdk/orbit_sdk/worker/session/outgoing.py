@@ -65,6 +65,8 @@ class Outgoing:
         return frames
 
     def finish_frames(self, now: float) -> list[str]:
+        if not self.finishes:
+            return []
         # Log lines go before their attempt's `finish`, and the finishes behind it wait too.
         sendable = deque(takewhile(self._has_no_unsent_logs, self.finishes))
         sendable_count = len(sendable)
@@ -111,6 +113,9 @@ class Outgoing:
     def log_frames(self, now: float, *, server_accepts_logs: bool) -> list[str]:
         """Return frames with the running attempts' lines once a round, and with the finished attempts' at once."""
         self._begin_log_round_if_due(now)
+        if not self.logs:
+            self._ids_left_in_log_round.clear()
+            return []
         frames = []
         due_attempts = self._take_attempts_with_due_logs()
         while self._requests.has_bytes_left_for("log"):

@@ -104,7 +104,7 @@ class Shutdown:
         self._protocol.drain()
         self._limit_drain(seconds)
         self._link.exit_if_nothing_to_drain()
-        self._link.wake_writer()
+        self._link.send_soon()
 
     def _limit_drain(self, seconds: float) -> None:
         self.drain_ends_at = min(self.drain_ends_at or math.inf, elapsed() + seconds)

@@ -261,6 +261,8 @@ class TaskOptions:
     def key_for(
         self, args: Sequence[Any], kwargs: Mapping[str, Any], parameters: Parameters = NO_PARAMETERS
     ) -> str | None:
+        if self.key is None:
+            return None
         return self._call(args, kwargs, parameters).key(self.key, "key", _idempotency_key)
 
     def tags_for(self, args: Sequence[Any], kwargs: Mapping[str, Any], parameters: Parameters) -> tuple[str, ...]:

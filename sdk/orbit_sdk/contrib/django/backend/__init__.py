@@ -38,8 +38,9 @@ from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.backend import setting_checks
 from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.contrib.django.defining import submissions, tenants
-from orbit_sdk.contrib.django.defining.options import InvalidSetting, checked_options_of, options_of
+from orbit_sdk.contrib.django.defining.options import InvalidSetting, options_of
 from orbit_sdk.contrib.django.defining.payloads import DECLARED_TASKS, VERSION, Call, is_payload, known_task
+from orbit_sdk.contrib.django.defining.prepared import prepared
 from orbit_sdk.contrib.django.defining.submissions import orbit_priority
 from orbit_sdk.contrib.django.defining.task import (
     OrbitTask,
@@ -180,7 +181,7 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
             raise compat.InvalidTaskError(f"run_after must be at most {HORIZON.days:,} days ahead.")
         # `manage.py check` and `enqueue()` report an invalid setting. It must not stop the import of every task.
         with as_invalid_task(task), suppress(InvalidSetting):
-            checked_options_of(task, self)
+            prepared(task, self)
         self.known_tasks.setdefault((self.alias, task.module_path), task)
 
     # -- Enqueueing

@@ -10,8 +10,8 @@ from typing import Any
 
 from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.contrib.django.defining import signals, submissions, tenant_activation, tenants
-from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.defining.payloads import Call, encoded
+from orbit_sdk.contrib.django.defining.prepared import Prepared, prepared
 from orbit_sdk.contrib.django.defining.task import as_invalid_task
 from orbit_sdk.contrib.django.results import building
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_result
@@ -21,8 +21,6 @@ from orbit_sdk.encoding.typed_writing import with_stable_repr
 from orbit_sdk.models import workflow_calls
 from orbit_sdk.models.tasks import Accepted
 from orbit_sdk.tasks.calls import Calls, Definition, Outgoing, Scope, for_each_call, submit_call, submit_calls
-from orbit_sdk.tasks.options import TaskOptions
-from orbit_sdk.tasks.submission_rules import check_submission
 from orbit_sdk.worker.reporting.masking.scopes import masking, masking_errors
 lazy from orbit_sdk.contrib.django.outbox.batches import Written, write_call, write_calls
 lazy from orbit_sdk.contrib.django.outbox.controls import sent_call
@@ -30,7 +28,8 @@ lazy from orbit_sdk.contrib.django.outbox.indexes import tags_in
 
 
 def enqueue(backend: SendsToOrbit, task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> OrbitTaskResult:
-    options = options_of(task, backend)
+    common = prepared(task, backend)
+    options = common.options
     with masking([args, kwargs], when=bool(options.sensitive)), ExitStack() as stack:
         with as_invalid_task(task):
             scope = tenants.current_scope(backend.options)
@@ -38,7 +37,7 @@ def enqueue(backend: SendsToOrbit, task: DjangoTask, args: Sequence[Any], kwargs
             # there, but key functions and signal receivers are the project's code, and may need one.
             if tenants.is_following() and (options.depends_on_arguments or signals.has_receivers("task_enqueued")):
                 stack.enter_context(tenant_activation.activated(backend.options, scope.tenant))
-            calls = _Calls(backend, task, options, scope)
+            calls = _Calls(backend, task, common, scope)
             calls.add(args, kwargs)
         calls.send_one()
         signals.send("task_enqueued", type(backend), calls.results[0])
@@ -46,9 +45,10 @@ def enqueue(backend: SendsToOrbit, task: DjangoTask, args: Sequence[Any], kwargs
 
 
 def enqueue_many(backend: SendsToOrbit, task: DjangoTask, arguments: Calls) -> list[OrbitTaskResult]:
-    options = options_of(task, backend)
+    common = prepared(task, backend)
+    options = common.options
     with masking_errors(arguments, when=bool(options.sensitive)), as_invalid_task(task):
-        calls = _Calls(backend, task, options, tenants.current_scope(backend.options))
+        calls = _Calls(backend, task, common, tenants.current_scope(backend.options))
         for_each_call(arguments, calls.add)
         calls.send_all()
     for result in calls.results:
@@ -63,12 +63,12 @@ class _Calls:
     The outbox is imported lazily, because it needs the models.
     """
 
-    def __init__(self, backend: SendsToOrbit, task: DjangoTask, options: TaskOptions, scope: Scope) -> None:
+    def __init__(self, backend: SendsToOrbit, task: DjangoTask, common: Prepared, scope: Scope) -> None:
         self._backend = backend
         self._task = task
-        self._options = options
+        self._common = common
         self._uses_outbox = backend.uses_outbox
-        self._builder = submissions.call_builder(task, backend.known_policy(), options, scope)
+        self._builder = common.builder(task, backend.known_policy(), scope)
         self._outgoing: list[Outgoing] = []
         self.results: list[OrbitTaskResult] = []
 
@@ -86,7 +86,7 @@ class _Calls:
             content = with_stable_repr(content, (as_given.args, as_given.kwargs))
         template = self._builder.template(args, kwargs)
         if self._uses_outbox and not self._outgoing:  # Later calls differ only in keys, which are checked already.
-            check_submission(template)
+            self._common.check(template)
         key, is_new = self._builder.key(template, args, kwargs, content, for_outbox=self._uses_outbox, find=self._find)
         reference = reference_of(key) if self._uses_outbox else None
         call = Call(args, kwargs, task.priority, reference)
@@ -121,7 +121,7 @@ class _Calls:
         # The definition serves only to compare a call with an earlier one of the same key.
         if all(call.is_new for call in self._outgoing):
             return Definition()
-        return submissions.definition_of(self._task, self._options)
+        return submissions.definition_of(self._task, self._common.options)
 
     def _note_written(self, written: Written) -> None:
         """Update the results. If an `earlier` entry already had a call's key, the result describes that entry."""

@@ -58,12 +58,12 @@ class OrbitTaskExpired(Exception):
 
 
 class _DeferrableTask(DeferredFields, Subscriptable, DjangoTask):
-    """Adds the slot for `DeferredFields`, which loads a field only when it is first read.
+    """Adds the slots for `DeferredFields`, which loads a field only when it is first read, and for `prepared()`.
 
-    `OrbitTask` cannot declare it, because a dataclass with `slots=True` has slots only for its fields.
+    `OrbitTask` cannot declare them, because a dataclass with `slots=True` has slots only for its fields.
     """
 
-    __slots__ = ("_load_deferred",)
+    __slots__ = ("_load_deferred", "_prepared")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -30,6 +30,7 @@ _TAG = re.compile(r"tenant:([!-.0-~]{1,64})")
 _ID_RULE = "None, an integer, a UUID, or 1 to 64 printable ASCII characters without spaces or slashes"
 
 
+@dataclass(frozen=True)
 class _WithoutTenant(Scope):
     """The scope of a call that belongs to no tenant, on a backend that has the option CURRENT_TENANT."""
 

@@ -10,6 +10,7 @@ import json
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
+from functools import lru_cache
 from itertools import batched
 from typing import Any, NamedTuple
 
@@ -34,6 +35,7 @@ from orbit_sdk.contrib.django.sharing.destinations import destination_of
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode_text
 from orbit_sdk.encoding.wire import current_traceparent
 from orbit_sdk.errors import InvalidRequest
+from orbit_sdk.models import attempt_scope
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.calls import Definition, Outgoing, prefix_call_index
 from orbit_sdk.tasks.named_schedules import ScheduleChange
@@ -41,12 +43,14 @@ from orbit_sdk.tasks.named_schedules import ScheduleChange
 ROWS_PER_STATEMENT = 1000
 STATEMENT_BYTES = 450 * KIB  # Escaping can double it, and it then still fits a `max_allowed_packet` of 1 MiB.
 KEYS_PER_QUERY = 900  # Old SQLite takes at most 999 parameters.
+TEMPLATES_KEPT = 256
 _ROW_BYTES = 520  # more than a row needs besides its request
 _COLUMNS = (
     *("key", "key_digest", "request", "priority", "destination", "fairness_hash", "burst", "traceparent"),
     *("next_attempt_at", "created_at", "updated_at"),
     *("state", "attempts", "task_id", "error_code", "error_message"),
 )
+_insert_by_vendor: dict[str, str] = {}
 
 
 class NewEntry(NamedTuple):
@@ -72,21 +76,36 @@ class Written(NamedTuple):
     earlier: list[OutboxEntry | None]
 
 
-def request_encoder(template: SubmitTask) -> Callable[[Any], str]:
-    """Return a faster `outbox.encode_request` for submissions that differ from `template` only in their payload."""
-    # The payload is the last member of a request, so the text before its value is the same for every call.
-    before_payload = outbox.encode_request(replace(template, payload=None)).removesuffix("null}")
+class _EntryTemplate:
+    """A faster `new_entry` for submissions that differ from `template` only in their payload."""
 
-    def encode(payload: Any) -> str:
+    def __init__(self, template: SubmitTask) -> None:
+        # The payload is the last member of a request, so the text before its value is the same for every call.
+        self._before_payload = outbox.encode_request(replace(template, payload=None)).removesuffix("null}")
+        self._priority, self._keys = outbox.sending_priority(template), keys_of(template)
+
+    def entry_of(self, call: Outgoing, *, is_alone: bool) -> NewEntry:
+        """Raises InvalidRequest. For a call that `is_alone`, it names the place of a value that is not JSON."""
         try:
-            text = encode_text(payload, level=2)
+            text = encode_text(call.payload, level=2)
         except InvalidJson as error:
-            raise InvalidRequest("task", str(error)) from None
+            raise outbox.not_json(error, call.payload if is_alone else None) from None
         if _size(text) > PAYLOAD_BYTES_MAX:
             raise InvalidRequest("task.payload", f"must be at most {PAYLOAD_BYTES_MAX} bytes")
-        return f"{before_payload}{text}}}"
+        return NewEntry(call.key, call.is_new, f"{self._before_payload}{text}}}", self._priority, self._keys)
 
-    return encode
+
+def _entry_template(template: SubmitTask) -> _EntryTemplate:
+    """`template` must have passed `check_submission`, because 1 equals 1.0 and True, whose texts differ."""
+    if template.available_at is not None:  # It is rarely repeated, and two instants can be equal as local times.
+        return _EntryTemplate(template)
+    return _kept_template(template, attempt_scope.current().restore_token)
+
+
+@lru_cache(TEMPLATES_KEPT)
+def _kept_template(template: SubmitTask, restore_token: str | None) -> _EntryTemplate:
+    """The current `restore_token` is part of the cache's key, because a request contains it."""
+    return _EntryTemplate(template)
 
 
 def new_entry(generated_key: str, task: SubmitTask) -> NewEntry:
@@ -136,23 +155,27 @@ def add_many(
 def add_new(
     key: str, task: SubmitTask, *, backend: str | None = None, together_with: Statement | None = None
 ) -> datetime:
-    """Write one entry with a generated key, and return its time.
+    """Write one entry with a generated key, and return its time. `task` must have passed `check_submission`.
 
     `together_with` is an INSERT that must commit with the entry. On PostgreSQL, both are one statement, which needs no
     round trips for a transaction.
     """
+    return _write_new(Outgoing(key, True, replace(task, payload=None), task.payload), backend, together_with)
+
+
+def _write_new(call: Outgoing, backend: str | None, together_with: Statement | None = None) -> datetime:
     alias = outbox.database()
-    has_related_rows = needs_related_rows(task)
-    if together_with is not None and (has_related_rows or connections[alias].vendor != "postgresql"):
+    connection, has_related_rows = connections[alias], needs_related_rows(call.template)
+    if together_with is not None and (has_related_rows or connection.vendor != "postgresql"):
         with transaction.atomic(using=alias, savepoint=False):
-            with connections[alias].cursor() as cursor:
+            with connection.cursor() as cursor:
                 cursor.execute(*together_with)
-            return add_new(key, task, backend=backend)
+            return _write_new(call, backend)
     if has_related_rows:  # Rows in other tables need the entry's ID, which the plain INSERT does not return.
-        return outbox.add(key, task, is_new=True, backend=backend).created_at
-    destination, entry = destination_of(backend), new_entry(key, task)
+        return outbox.add(call.key, call.submission, is_new=True, backend=backend).created_at
+    destination, entry = destination_of(backend), _entry_template(call.template).entry_of(call, is_alone=True)
     with transaction.mark_for_rollback_on_error(alias):  # as `Model.save()` does
-        created_at = _insert_one(entry, alias, destination, together_with)
+        created_at = _insert_one(entry, connection, destination, together_with)
     wake_relay_on_commit(alias, destination)
     return created_at
 
@@ -235,9 +258,11 @@ def _number_in_order_of_calls(debounced: Sequence[NewEntry], alias: str) -> None
     OutboxEntry.objects.using(alias).bulk_update(stored.values(), ["position"], batch_size=ROWS_PER_STATEMENT)
 
 
-def _insert_one(entry: NewEntry, alias: str, destination: str, together_with: Statement | None) -> datetime:
+def _insert_one(
+    entry: NewEntry, connection: BaseDatabaseWrapper, destination: str, together_with: Statement | None
+) -> datetime:
     """Insert the entry and return its time. Where it can, the INSERT reads the clock, which saves a round trip."""
-    connection, now_sql = connections[alias], clock.now_sql(alias)
+    now_sql = clock.now_sql(connection.alias)
     values = _values(entry, destination, current_traceparent())
     prefix = Statement("", [])
     if together_with is not None:
@@ -245,7 +270,7 @@ def _insert_one(entry: NewEntry, alias: str, destination: str, together_with: St
     insert = prefix.sql + _insert_into(connection)
     with connection.cursor() as cursor:
         if now_sql is None or not connection.features.can_return_columns_from_insert:
-            now = clock.now(alias)
+            now = clock.now(connection.alias)
             times = [connection.ops.adapt_datetimefield_value(now)] * 3
             cursor.execute(insert + _row("%s"), [*prefix.values, *values, *times])
             return now
@@ -272,8 +297,11 @@ def _insert(entries: Sequence[NewEntry], alias: str, destination: str, now: date
 
 
 def _insert_into(connection: BaseDatabaseWrapper) -> str:
-    quote = connection.ops.quote_name
-    return f"INSERT INTO {quote(OutboxEntry._meta.db_table)} ({', '.join(map(quote, _COLUMNS))}) VALUES "
+    if connection.vendor not in _insert_by_vendor:
+        quote = connection.ops.quote_name
+        table, columns = quote(OutboxEntry._meta.db_table), ", ".join(map(quote, _COLUMNS))
+        _insert_by_vendor[connection.vendor] = f"INSERT INTO {table} ({columns}) VALUES "
+    return _insert_by_vendor[connection.vendor]
 
 
 def _row(time_sql: str) -> str:
@@ -312,9 +340,9 @@ def _size(text: str) -> int:
 
 def write_call(call: Outgoing, definition: Definition, backend: str | None = None) -> Written:
     """Write one call, with fewer statements than `write_calls`."""
-    submission = call.submission
     if call.is_new:
-        return Written(add_new(call.key, submission, backend=backend), [None])
+        return Written(_write_new(call, backend), [None])
+    submission = call.submission
     try:
         entry, is_created = outbox.get_or_add(call.key, submission, backend=backend)
     except outbox.OutboxConflict as conflict:
@@ -331,10 +359,8 @@ def write_calls(calls: Sequence[Outgoing], definition: Definition, backend: str 
     for index, call in enumerate(calls):
         try:
             if call.template is not template:
-                template = call.template
-                encode = request_encoder(template)
-                priority, keys = outbox.sending_priority(template), keys_of(template)
-            new_entries.append(NewEntry(call.key, call.is_new, encode(call.payload), priority, keys))
+                template, entry_template = call.template, _EntryTemplate(call.template)
+            new_entries.append(entry_template.entry_of(call, is_alone=False))
         except InvalidRequest as error:
             prefix_call_index(error, index)
             raise

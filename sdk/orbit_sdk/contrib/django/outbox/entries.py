@@ -416,8 +416,12 @@ def encode_request(task: SubmitTask) -> str:
             raise InvalidRequest("task.payload", f"must be at most {PAYLOAD_BYTES_MAX} bytes")
         return request
     except InvalidJson as error:
-        place = invalid_value_path({"payload": task.payload})
-        raise InvalidRequest("task", f"{place}: {error}" if place else str(error)) from None
+        raise not_json(error, task.payload) from None
+
+
+def not_json(error: InvalidJson, payload: Any) -> InvalidRequest:
+    place = invalid_value_path({"payload": payload})
+    return InvalidRequest("task", f"{place}: {error}" if place else str(error))
 
 
 def decode_request(text: str) -> SubmitTask:

@@ -10,6 +10,7 @@ import logging
 from collections import defaultdict
 from collections.abc import Mapping
 from datetime import datetime
+from functools import lru_cache
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -27,6 +28,7 @@ _log = logging.getLogger("orbit_sdk.outbox")
 STREAM = "stream"  # the payload of a notification that announces the longer silence
 REFUSED_SECONDS = 60.0  # the pause after a failed NOTIFY, because each failure is logged and may wait for a lock
 
+_socket_address = lru_cache(socket_address)
 _throttles: defaultdict[tuple[str, str], notifications.Throttle] = defaultdict(notifications.Throttle)
 # The destinations that each connection has yet to notify.
 _to_notify: WeakKeyDictionary[BaseDatabaseWrapper, set[str]] = WeakKeyDictionary()
@@ -111,4 +113,4 @@ def channel_of(destination: str) -> str:
 
 def address_of(database: Mapping[str, Any], destination: str) -> bytes:
     name, host, port = str(database["NAME"]), str(database.get("HOST") or ""), str(database.get("PORT") or "")
-    return socket_address(engine=database["ENGINE"], name=name, host=host, port=port, destination=destination)
+    return _socket_address(engine=database["ENGINE"], name=name, host=host, port=port, destination=destination)

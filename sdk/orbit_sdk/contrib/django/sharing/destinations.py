@@ -76,12 +76,11 @@ def backend_of(destination: str) -> SendsToOrbit | None:
 
 def destination_of(alias: str | None) -> str:
     """Return the destination of the alias's rows. None means the main alias."""
-    if alias is None:
-        # Only a development server adds a suffix, and it runs only with DEBUG. Otherwise the backends need not be
-        # loaded.
-        may_use_development_server = settings.DEBUG and _is_tasks_setting(getattr(settings, "TASKS", None))
-        if not may_use_development_server:
-            return MAIN
+    configured = getattr(settings, "TASKS", ())
+    is_main = alias is None or list(configured) == [alias]
+    # Only a development server adds a suffix, and it runs only with DEBUG. Otherwise the backends need not be loaded.
+    if is_main and not (settings.DEBUG and _is_tasks_setting(configured)):
+        return MAIN
     backends = orbit_backends()
     backend = next(iter(backends.values()), None) if alias is None else backends.get(alias)
     suffix = DEVELOPMENT if backend is not None and backend._has_development_entries() else ""

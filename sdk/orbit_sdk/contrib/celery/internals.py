@@ -16,7 +16,7 @@ from typing import Any
 
 import billiard
 import celery
-from celery import Celery, Task, _state
+from celery import Celery, Task, _state, signals
 from celery.app import annotations, trace
 from celery.app.task import Context
 from celery.backends.base import Backend
@@ -355,6 +355,16 @@ def ignores_result(request: Request) -> bool:
 
 def has_receivers(signal: Any) -> bool:
     return bool(signal.receivers)
+
+
+def has_success_hooks(task: Task) -> bool:
+    """Whether the tracer calls a hook or a receiver after it has stored the task's success."""
+    return has_receivers(signals.task_success) or has_receivers(signals.task_postrun) or _has_success_methods(task)
+
+
+@cache  # The task's tracer also looks them up only once.
+def _has_success_methods(task: Task) -> bool:
+    return any(trace.task_has_custom(task, name) for name in ("on_success", "after_return"))
 
 
 def received_format() -> str:

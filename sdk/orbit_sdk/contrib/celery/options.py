@@ -43,10 +43,19 @@ def options_of(task: Task) -> TaskOptions:
 def submission_options(task: Task) -> TaskOptions:
     """Return the options, with a safe retry policy if Celery would run the task again after a crash."""
     options = options_of(task)
-    may_repeat = task.acks_late or getattr(task, "retry_on_worker_lost", False) or task.name in _SAFE_TO_REPEAT
-    if may_repeat and options.retry is None and options.reconcile is None:
+    if _may_repeat(task) and options.retry is None and options.reconcile is None:
         return replace(options, retry=RetryPolicy.safe())
     return options
+
+
+def option_sources(task: Task) -> object:
+    """Return a snapshot of what `submission_options` reads. A task's attributes can change at any time."""
+    declared = [dict(value) if isinstance(value, Mapping) else value for value in internals.values_of(task, "orbit")]
+    return declared, _may_repeat(task)
+
+
+def _may_repeat(task: Task) -> bool:
+    return bool(task.acks_late or getattr(task, "retry_on_worker_lost", False) or task.name in _SAFE_TO_REPEAT)
 
 
 def retries_after_loss(task: Task) -> int | None:

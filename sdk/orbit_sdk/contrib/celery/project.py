@@ -37,13 +37,18 @@ def require_django() -> None:
 
 def orbit_backend() -> SendsToOrbit:
     """Return the backend that carries Celery's messages: the one with the option CELERY_APP, or else the first."""
-    backends = list(orbit_backends().values())
-    if not backends:
+    backend = _carrying_backend()
+    if backend is None:
         raise ConfigError(f"{APP!r} needs an OrbitBackend in the setting TASKS")
+    return backend
+
+
+def _carrying_backend() -> SendsToOrbit | None:
+    backends = orbit_backends().values()
     for backend in backends:
         if "CELERY_APP" in backend.options:
             return backend
-    return backends[0]
+    return next(iter(backends), None)
 
 
 def celery_app() -> Celery:
@@ -92,7 +97,8 @@ def _warn_once(problem: str) -> None:
 
 
 def _app_name() -> object:
-    return orbit_backend().options.get("CELERY_APP") if orbit_backends() else None
+    backend = _carrying_backend()
+    return None if backend is None else backend.options.get("CELERY_APP")
 
 
 def _named_app(name: object) -> Celery:

@@ -25,6 +25,7 @@ from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models import attempt_scope
 from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.tasks.calls import NO_TENANTS
 
 _log = logging.getLogger("orbit_sdk.celery")
 SCHEMA_HEADER = "_schema_name"  # of tenant-schemas-celery
@@ -36,7 +37,7 @@ def current_scope() -> tenants.Scope:
 
 def marked(message: Message, scope: tenants.Scope) -> Message:
     """Return the message with the scope's tenant in its properties, if the project has CURRENT_TENANT."""
-    if orbit_backend().options.get("CURRENT_TENANT") is None:
+    if scope is NO_TENANTS:
         return message
     return replace(message, properties={**message.properties, TENANT: scope.tenant or ""})
 

@@ -257,6 +257,22 @@ def test_annotations_change_only_the_options_that_they_name(web):
     assert (named["resource_key"], named["fairness_key"], other["fairness_key"]) == ("key", "named", "all")
 
 
+def test_each_call_gets_its_own_queue_and_the_current_options_of_its_task(web):
+    queues = web("[sent_with('queue', {'queue': name}) for name in ('one', 'two', 'one')]")
+    retries = web("[sent_with('retry', acks_late=late) for late in (False, True, False)]")
+    keys = web("[sent_with('resource_key', _declared_orbit={'resource_key': key}) for key in 'ab']")
+
+    assert queues == ["one", "two", "one"]
+    assert retries == [None, {"mode": "SAFE"}, None]
+    assert keys == ["a", "b"]
+
+
+def test_receivers_that_follow_a_success_count_as_its_hooks(web):
+    names = ("task_prerun", "task_success", "task_postrun")
+
+    assert web(f"[has_success_hooks(name) for name in {names}]") == [False, True, True]
+
+
 @pytest.mark.smoke
 @pytest.mark.parametrize(("order", "levels"), [("rabbitmq", [0, 3, 9]), ("redis", [9, 6, 0])])
 def test_priorities_follow_the_chosen_order(web, order, levels):

@@ -172,6 +172,19 @@ def level_with(priority, **conf):
         return sent(echo.apply_async([1], priority=priority))[0]["priority"]
 
 
+def sent_with(member, options={}, **attributes):
+    """Send `echo` while it has these attributes, and return a member of its request."""
+    with mock.patch.multiple(app.tasks[echo.name], create=True, priority=None, **attributes):
+        return sent(echo.apply_async([1], **options))[0].get(member)
+
+
+def has_success_hooks(signal):
+    from orbit_sdk.contrib.celery import internals
+
+    with mock.patch.object(getattr(signals, signal), "receivers", [object()]):
+        return internals.has_success_hooks(app.tasks[echo.name])
+
+
 def add_workers():
     status = {"processes": [], "started_at": time.time(), "in_hooks": {}}
     description = json.dumps({"queues": ["celery"], "tasks": ["one"], "concurrency": 2, **status})

@@ -13,8 +13,9 @@ from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import batched, groupby
+from typing import Any
 
-from celery import Celery
+from celery import Celery, Task
 from django.db import Error as DatabaseError
 from django.db import connections, transaction
 
@@ -23,7 +24,7 @@ from orbit_sdk.contrib.celery import tenants, unsupported
 from orbit_sdk.contrib.celery.connections import call_anywhere, outside_event_loop
 from orbit_sdk.contrib.celery.messages import VERSION, Message, Secrecy, fits_orbit
 from orbit_sdk.contrib.celery.models import Delivery
-from orbit_sdk.contrib.celery.options import submission_options
+from orbit_sdk.contrib.celery.options import option_sources, submission_options
 from orbit_sdk.contrib.celery.outgoing import beat, workflow_ids
 from orbit_sdk.contrib.celery.outgoing.priorities import orbit_level
 from orbit_sdk.contrib.celery.outgoing.secrecy import classified, masking_errors_of
@@ -187,14 +188,14 @@ def write(messages: Sequence[Outgoing]) -> None:
 def _insert_one(outgoing: Outgoing) -> None:
     submission, delivery, backend = outgoing.task, _delivery_for(outgoing), orbit_backend().alias
     if not outgoing.fits_payload:
-        submission = replace(submission, payload=outgoing.message.as_summary(delivery.reference))
+        submission = replace(submission, payload=outgoing.message.as_summary(delivery["reference"]))
     if is_workflow_key(outgoing.key):
         with transaction.atomic(using=entries.database(), savepoint=False):
             _, is_new = entries.get_or_add(outgoing.key, submission, backend=backend)
             if not is_new:  # An earlier attempt of the workflow has sent it.
                 return
             # An earlier attempt's delivery may remain although its entry was pruned.
-            Delivery.objects.bulk_create([delivery], ignore_conflicts=True)
+            Delivery.objects.bulk_create([Delivery(**delivery)], ignore_conflicts=True)
     else:
         insert_delivery = statements.insert_statement([delivery])
         batches.add_new(outgoing.key, submission, backend=backend, together_with=insert_delivery)
@@ -210,23 +211,24 @@ def _insert_many(messages: Sequence[Outgoing]) -> None:
         note_sent(outgoing.message.id)
 
 
-def _delivery_for(outgoing: Outgoing) -> Delivery:
+def _delivery_for(outgoing: Outgoing) -> dict[str, Any]:
+    """Return the fields of the message's delivery. A model instance would be slow."""
     # No attempt runs for a call that joins a task, so its delivery is checked at once.
     may_join = outgoing.task.unique_key is not None
     previous, tenant = _continued.get(), outgoing.message.tenant
     if not tenant and previous is not None and previous.tenant is None:
         tenant = None  # The steps of a canvas whose tenant is unknown stay unknown.
-    return Delivery(
-        reference=reference_of(outgoing.key),
-        id_digest=reference_of(outgoing.message.id),
-        queue=outgoing.task.queue,
-        message=json.dumps(outgoing.task.payload) if outgoing.needs_copy else None,
-        origin_at=statements.FromNow() if previous is None else previous.origin_at,
-        tenant=tenant,
-        starts_at=outgoing.due_at,
-        check_at=statements.FromNow(0.0 if may_join else FIRST_CHECK_SECONDS),
-        is_urgent=may_join,  # The synchronizer checks urgent deliveries first.
-    )
+    return {
+        "reference": reference_of(outgoing.key),
+        "id_digest": reference_of(outgoing.message.id),
+        "queue": outgoing.task.queue,
+        "message": json.dumps(outgoing.task.payload) if outgoing.needs_copy else None,
+        "origin_at": statements.FromNow() if previous is None else previous.origin_at,
+        "tenant": tenant,
+        "starts_at": outgoing.due_at,
+        "check_at": statements.FromNow(0.0 if may_join else FIRST_CHECK_SECONDS),
+        "is_urgent": may_join,  # The synchronizer checks urgent deliveries first.
+    }
 
 
 def _prepare(message: Message, queue: str, scope: Scope, workflow_key: str | None) -> Outgoing:
@@ -243,26 +245,40 @@ def _prepare(message: Message, queue: str, scope: Scope, workflow_key: str | Non
 
 
 def _submission(app: Celery, message: Message, queue: str, key: str) -> SubmitTask:
-    submission = SubmitTask(
+    payload = message.as_payload(reference_of(key))
+    base = SubmitTask(
         queue=queue,
         handler=message.task_name,
         handler_version=VERSION,
-        payload=message.as_payload(reference_of(key)),
+        payload=None,
         priority=orbit_level(app, message.properties["priority"]),
         available_at=message.eta(app.timezone),
         sensitive=message.secrecy == Secrecy.SENSITIVE,
     )
     task = find_task(app, message.task_name)
-    if task is not None:
-        options = submission_options(task)
-        if options.depends_on_arguments:
-            args, kwargs, _ = message.as_kombu([message.content_type]).payload
-            submission = options.apply(submission, args, kwargs, parameters_of(task.run, takes_context=False))
-        else:
-            submission = options.apply(submission, (), {})
-    check_submission(submission)
+    if task is None:
+        check_submission(base)
+    template = base if task is None else _with_options(base, task, message)
     # A tenant can also be named in the message's headers, and then becomes part of the unique key.
-    return tenants.within_tenant(submission, message, app)
+    return tenants.within_tenant(replace(template, payload=payload), message, app)
+
+
+def _with_options(base: SubmitTask, task: Task, message: Message) -> SubmitTask:
+    """Apply the task's options, and check the result. The task keeps the latest one that can serve its next call."""
+    sources = (base, option_sources(task))
+    latest: tuple[object, SubmitTask] | None = vars(task).get("_orbit_template")
+    if latest is not None and latest[0] == sources:
+        return latest[1]
+    options = submission_options(task)
+    if options.depends_on_arguments:
+        args, kwargs, _ = message.as_kombu([message.content_type]).payload
+        template = options.apply(base, args, kwargs, parameters_of(task.run, takes_context=False))
+    else:
+        template = options.apply(base, (), {})
+    check_submission(template)
+    if not options.depends_on_arguments and base.available_at is None:  # A start time is checked against the clock.
+        vars(task)["_orbit_template"] = sources, template
+    return template
 
 
 def continuing(delivery: Delivery) -> AbstractContextManager[object]:

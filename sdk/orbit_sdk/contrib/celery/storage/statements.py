@@ -10,6 +10,7 @@ nobody has locked. Each remaining row is then a part by itself, so the change ho
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import cache
 from typing import Any, Self
 
 from django.db import connections, models, transaction
@@ -22,6 +23,10 @@ from orbit_sdk.contrib.django.outbox.batches import Statement
 _TABLE = Delivery._meta.db_table
 _NAMES = [field.attname for field in Delivery._meta.fields]
 _COLUMNS = ", ".join(f"{_TABLE}.{name}" for name in _NAMES)
+_MAY_BE_REVOKED = " OR ".join(
+    f"EXISTS (SELECT 1 FROM {Revocation._meta.db_table} r WHERE r.{column} = {_TABLE}.id_digest)"
+    for column in ("id_digest", "subject")
+)
 
 # Changes the locked rows of one part inside its transaction, and returns the rows to report to the caller.
 Action = Callable[[list[Delivery]], list[Delivery]]
@@ -38,23 +43,31 @@ class FromNow(float):
         return moment
 
 
-def insert(deliveries: Sequence[Delivery]) -> None:
+def insert(deliveries: Sequence[Mapping[str, object]]) -> None:
     _execute(*insert_statement(deliveries))
 
 
-def insert_statement(deliveries: Sequence[Delivery]) -> Statement:
-    columns = ", ".join(map(connections[entries.database()].ops.quote_name, _NAMES))
+def insert_statement(deliveries: Sequence[Mapping[str, object]]) -> Statement:
+    """Each delivery is given by its fields, and must have `origin_at`. The others get the model's defaults."""
     now_us_sql = clock.now_us_sql(entries.database())
     rows, values = [], []
     for delivery in deliveries:
         markers = []
-        for name in _NAMES:
-            value = getattr(delivery, name)
-            is_relative = now_us_sql is not None and isinstance(value, FromNow)
-            markers.append(f"{now_us_sql} / 1e6 + %s" if is_relative else "%s")
-            values.append(value.seconds if is_relative else _plain(value))
+        for value in {**_defaults(), **delivery}.values():
+            if now_us_sql is not None and isinstance(value, FromNow):
+                markers.append(f"{now_us_sql} / 1e6 + %s")
+                values.append(value.seconds)
+            else:
+                markers.append("%s")
+                values.append(_plain(value))
         rows.append(f"({', '.join(markers)})")
-    return Statement(f"INSERT INTO {_TABLE} ({columns}) VALUES {', '.join(rows)}", values)
+    return Statement(f"INSERT INTO {_TABLE} ({', '.join(_NAMES)}) VALUES {', '.join(rows)}", values)
+
+
+@cache
+def _defaults() -> dict[str, object]:
+    """Return a value for each of `_NAMES`, in that order."""
+    return {field.attname: _plain(field.get_default()) for field in Delivery._meta.fields}
 
 
 def exists(reference: str) -> bool:
@@ -63,9 +76,8 @@ def exists(reference: str) -> bool:
 
 def update(fields: Mapping[str, object], *, where: Mapping[str, object]) -> bool:
     """Return whether any row matched `where`."""
-    connection = connections[entries.database()]
-    with connection.cursor() as cursor:
-        cursor.execute(_update_sql(connection, fields, where), _values(fields, where))
+    with connections[entries.database()].cursor() as cursor:
+        cursor.execute(_update_sql(fields, where), _values(fields, where))
         return bool(cursor.rowcount)
 
 
@@ -80,18 +92,14 @@ def start(fields: Mapping[str, object], *, where: Mapping[str, object]) -> Deliv
     The same read sets `may_be_revoked`, which saves the attempt a query.
     """
     connection = connections[entries.database()]
-    is_revoked = " OR ".join(
-        f"EXISTS (SELECT 1 FROM {Revocation._meta.db_table} r WHERE r.{column} = {_TABLE}.id_digest)"
-        for column in ("id_digest", "subject")
-    )
-    columns = f"{_COLUMNS}, {is_revoked}"
+    columns = f"{_COLUMNS}, {_MAY_BE_REVOKED}"
     can_return = connection.vendor == "postgresql"
     with connection.cursor() as cursor:
         if can_return:
-            sql = f"{_update_sql(connection, fields, where)} RETURNING {columns}"
+            sql = f"{_update_sql(fields, where)} RETURNING {columns}"
             cursor.execute(sql, _values(fields, where))
         else:
-            cursor.execute(f"SELECT {columns} FROM {_TABLE} WHERE {_pairs(connection, where, ' AND ')}", _values(where))
+            cursor.execute(f"SELECT {columns} FROM {_TABLE} WHERE {_pairs(where, ' AND ')}", _values(where))
         row = cursor.fetchone()
     if row is None:
         return None
@@ -103,13 +111,12 @@ def start(fields: Mapping[str, object], *, where: Mapping[str, object]) -> Deliv
     return delivery
 
 
-def _update_sql(connection: BaseDatabaseWrapper, fields: Iterable[str], where: Iterable[str]) -> str:
-    changes, conditions = _pairs(connection, fields, ", "), _pairs(connection, where, " AND ")
-    return f"UPDATE {_TABLE} SET {changes} WHERE {conditions}"
+def _update_sql(fields: Iterable[str], where: Iterable[str]) -> str:
+    return f"UPDATE {_TABLE} SET {_pairs(fields, ', ')} WHERE {_pairs(where, ' AND ')}"
 
 
-def _pairs(connection: BaseDatabaseWrapper, names: Iterable[str], separator: str) -> str:
-    return separator.join(f"{connection.ops.quote_name(name)} = %s" for name in names)
+def _pairs(names: Iterable[str], separator: str) -> str:
+    return separator.join([f"{name} = %s" for name in names])
 
 
 def _values(*groups: Mapping[str, object]) -> list[Any]:

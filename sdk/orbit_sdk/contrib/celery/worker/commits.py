@@ -52,6 +52,12 @@ class Commit:
                 self._tell_celery()
         return True
 
+    @property
+    def is_followed_by_hooks(self) -> bool:
+        """Whether hooks, receivers or errbacks may run after a successful `write`."""
+        has_succeeded = self.conclusion.state is DeliveryState.SUCCESS
+        return not has_succeeded or bool(self._errbacks) or internals.has_success_hooks(self.request.task)
+
     def call_errbacks(self) -> None:
         """Call the errbacks that Celery runs directly, which `write` has kept out of its transaction."""
         for errback in self._errbacks:

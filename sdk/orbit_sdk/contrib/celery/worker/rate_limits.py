@@ -100,7 +100,7 @@ def _advance(task: Task, limit: RateLimit, worker: Worker, client: OrbitClient) 
 
 
 def _interval(task: Task) -> float:
-    per_second = 0 if task.app.conf.worker_disable_rate_limits else rate(task.rate_limit)
+    per_second = 0 if not task.rate_limit or task.app.conf.worker_disable_rate_limits else rate(task.rate_limit)
     return 1 / per_second if per_second else 0.0
 
 

@@ -254,7 +254,7 @@ class Trace(abc.ABC):
         self._conclusion, self._phase = conclusion, _Phase.COMMITTING
         try:
             is_committed = self._write(commit)
-            if is_committed:
+            if is_committed and commit.is_followed_by_hooks:  # A watch costs a message to the worker.
                 self._watch_hooks()
                 commit.call_errbacks()
         finally:

@@ -17,15 +17,15 @@ from celery.canvas import Signature
 from orbit_sdk.contract.celery_calls import REPRS, signatures_in
 from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.broker import uses_orbit
-from orbit_sdk.contrib.celery.connections import call_anywhere
 from orbit_sdk.contrib.celery.messages import Message
-from orbit_sdk.contrib.celery.project import celery_app, find_task, orbit_backend
 from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.models import workflow_calls
 from orbit_sdk.worker.running.event_loops import is_in_event_loop
 lazy from orbit_sdk.contrib.celery import tenants
+lazy from orbit_sdk.contrib.celery.connections import call_anywhere
 lazy from orbit_sdk.contrib.celery.options import submission_options
 lazy from orbit_sdk.contrib.celery.outgoing.secrecy import body_of
+lazy from orbit_sdk.contrib.celery.project import celery_app, find_task, orbit_backend
 lazy from orbit_sdk.contrib.django.outbox.controls import sent_call
 lazy from orbit_sdk.tasks.options import TaskOptions
 lazy from orbit_sdk.worker.workflows.call_records import comparable

@@ -6,9 +6,11 @@ that lock when the transaction begins.
 """
 
 import asyncio
+import math
 import os
 import sys
 import threading
+import time
 import weakref
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
@@ -48,6 +50,27 @@ def fresh_connections(*, keeps_own: bool = False) -> Iterator[None]:
         yield
     finally:
         reset_connections(keeps_own=keeps_own)
+
+
+class TaskResets(threading.local):
+    """`fresh_connections` for threads that run one task after another, and no other queries.
+
+    The reset after a task then also serves the next one, unless a connection has become too old in between.
+    """
+
+    _fresh_until = -math.inf
+
+    def __enter__(self) -> None:
+        if time.monotonic() >= self._fresh_until:
+            reset_connections()
+
+    def __exit__(self, *exception: object) -> None:
+        self.invalidate()
+        self._fresh_until = reset_connections()
+
+    def invalidate(self) -> None:
+        """Call this if other code may use the thread's connections before the next task."""
+        self._fresh_until = -math.inf
 
 
 @contextmanager
@@ -244,11 +267,15 @@ def _remember_new_connections(signals: ModuleType) -> None:
     signals.connection_created.connect(_remember, dispatch_uid=__name__)
 
 
-def reset_connections(*, keeps_own: bool = False) -> None:
-    """Roll back what this thread's connections have left open, and close those that are broken or too old."""
+def reset_connections(*, keeps_own: bool = False) -> float:
+    """Roll back what this thread's connections have left open, and close those that are broken or too old.
+
+    Return the monotonic time until which another reset would change nothing, if they are not used.
+    """
     connections = _connections()
     if connections is None:
-        return
+        return -math.inf
+    fresh_until = math.inf
     _watch_new_connections()
     guard_new_connections(connections)
     serialize_transactions(connections)
@@ -259,6 +286,18 @@ def reset_connections(*, keeps_own: bool = False) -> None:
             is_reusable = _reset(connection, keeps_own)
         if not is_reusable:
             del connections[connection.alias]
+        else:
+            fresh_until = min(fresh_until, _fresh_until(connection))
+    return fresh_until
+
+
+def _fresh_until(connection: Any) -> float:
+    if connection.connection is None:
+        return math.inf
+    # Django has checked the connection after an error. The next task needs its own check.
+    if connection.health_check_done:
+        return -math.inf
+    return math.inf if connection.close_at is None else float(connection.close_at)
 
 
 def _reset(connection: Any, keeps_own: bool) -> bool:

@@ -14,7 +14,7 @@ from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.jsoncodec import encode_text
 from orbit_sdk.encoding.text_forms import format_instant
 from orbit_sdk.worker.databases import persistent
-from orbit_sdk.worker.databases.django_connections import DatabaseThreads, fresh_connections
+from orbit_sdk.worker.databases.django_connections import DatabaseThreads, TaskResets
 from orbit_sdk.worker.handling.context import Context, OfferedTask
 from orbit_sdk.worker.handling.handlers import Handler, Handlers, RunIn
 from orbit_sdk.worker.outcomes import Report
@@ -88,6 +88,7 @@ class Runners:
         self.coroutines = CoroutineLoop(name=f"orbit-{profile.worker_name}-coroutines")
         self._pools = pools
         self._database_threads = DatabaseThreads()
+        self._resets = TaskResets()
         self._with_traceback = with_traceback
         self._on_outcome = on_outcome
         self._on_end = on_end
@@ -124,10 +125,11 @@ class Runners:
         # If an error escapes the block, it is printed and `report` stays None. The attempt's lease then expires.
         with errors_printed(f"running {handler.label}", also=BaseException):
             if handler.run_in is RunIn.PROCESS:
+                self._resets.invalidate()  # A log handler may make queries in this thread.
                 pool = self._pools.for_handler(handler)
                 report = pool.execute(handler, context, attempt, with_traceback=with_traceback, on_outcome=on_outcome)
             else:
-                with fresh_connections():
+                with self._resets:
                     report = execute(handler, context, with_traceback=with_traceback, on_outcome=on_outcome)
         self._on_end(attempt, report)
 

@@ -107,6 +107,8 @@ _VARIANTS = {
 EVENTS_MAX = 10_000
 FLUSH_SECONDS = 5.0
 _POLL_SECONDS = 0.005
+# After a task's line, further lines gather for this long, because waking the thread costs more than writing one.
+_GATHER_SECONDS = 0.02
 
 
 @dataclass(frozen=True)
@@ -217,3 +219,5 @@ class EventQueue:
     def _write(self) -> None:
         for event, fields in iter(self._events.get, None):
             self._log.emit(event, **fields)
+            if event == "task_ended" and self._events.empty():
+                time.sleep(_GATHER_SECONDS)

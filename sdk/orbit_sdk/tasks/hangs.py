@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from types import FrameType, TracebackType
 from typing import Any
@@ -80,11 +80,12 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_watchdog.reset)
 
 
+def reporting_a_hang(ctx: Context) -> AbstractContextManager[None]:
+    return nullcontext() if ctx.task.attempt_timeout_ms is None else _watching(ctx)
+
+
 @contextmanager
-def reporting_a_hang(ctx: Context) -> Iterator[None]:
-    if ctx.task.attempt_timeout_ms is None:
-        yield
-        return
+def _watching(ctx: Context) -> Iterator[None]:
     _watchdog.add(ctx, _Watched(contextvars.copy_context(), threading.get_ident()))
     try:
         follow_coroutine(ctx)

@@ -87,7 +87,7 @@ async def execute_coroutine(
 def _begin(handler: Handler, context: Context) -> None:
     writer.set(context._write_log)
     attempt_scope.begin(context.fencing_token, context.task.origin)
-    slot_waits.begin(context.task.handler, context.log.warning)
+    slot_waits.begin(context.task.handler, lambda *args: context.log.warning(*args))  # Few tasks need `log`.
     context.task.sensitive |= handler.sensitive
 
 
@@ -181,11 +181,12 @@ def _exception_to_report(error: BaseException) -> BaseException:
     return error
 
 
+def attempt_span(context: Context) -> AbstractContextManager[Any]:
+    return _traced(context) if "opentelemetry.trace" in sys.modules else nullcontext()
+
+
 @contextmanager
-def attempt_span(context: Context) -> Iterator[Any]:
-    if "opentelemetry.trace" not in sys.modules:
-        yield None
-        return
+def _traced(context: Context) -> Iterator[Any]:
     stack = ExitStack()
     span = None
     with errors_printed("starting a span"):

@@ -1,7 +1,7 @@
 """Builds and validates the child tasks of `ctx.child`, `ctx.publish` and `ctx.gather`, and derives their keys."""
 
 import threading
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -165,8 +165,8 @@ class ChildKeys:
     def __init__(self, task_id: str) -> None:
         self._prefix = key_prefix(task_id)
         self._handler: object = None  # the thread and the asyncio task in which the handler runs
-        self._numbers: Counter[str | None] = Counter()  # by scope
-        self._equal_children: Counter[tuple[str | None, str]] = Counter()  # by scope and digest
+        self._numbers: dict[str | None, int] = defaultdict(int)  # by scope
+        self._equal_children: dict[tuple[str | None, str], int] = defaultdict(int)  # by scope and digest
         self._taken_by_branches: set[str] = set()  # numbered keys that `repeat_numbered` has used
         # The cache of `_read_numbered`, by scope.
         self._earlier: dict[str | None, defaultdict[str, list[int]]] = {}

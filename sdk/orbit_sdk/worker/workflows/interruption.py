@@ -7,7 +7,7 @@ whether it was canceled, and so stops by itself.
 
 import asyncio
 import inspect
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Generator, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Self
@@ -38,7 +38,7 @@ class Interruption:
         self._operations = operations
         self._loop: asyncio.AbstractEventLoop | None = None
         self._handler: asyncio.Task[Any] | None = None
-        self._in_steps: Counter[asyncio.Task[Any] | None] = Counter()
+        self._in_steps: dict[asyncio.Task[Any] | None, int] = defaultdict(int)
         self._protected = 0
         self._interrupted: set[asyncio.Task[Any]] = set()
         self._undelivered: set[asyncio.Task[Any]] = set()

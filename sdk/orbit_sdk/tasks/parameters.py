@@ -32,6 +32,8 @@ _DECORATORS_MAX = 32  # Closures can call each other in a circle.
 _KINDS: Mapping[type, str] = {bool: "flag", int: "number", float: "number", str: "text"}
 _VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
+_SHAPES_KEPT = 16  # for each function; with `**kwargs`, its calls can have any number
+
 _STARTED_AT = time.time()
 
 
@@ -57,9 +59,14 @@ class Parameters:
     distinct_defaults: frozenset[str] = frozenset()
     required: tuple[_RequiredFit, ...] = ()  # what `check` tests; if it is empty, no call is refused
     differ_from_signature: bool = False  # The signature that `inspect` reports does not describe the calls.
+    # The *shapes* of calls that have passed `check`: the number of positional arguments, and the keywords.
+    _fitting: set[tuple[object, ...]] = field(default_factory=set, init=False, repr=False, compare=False)
 
     def check(self, args: Sequence[object], keywords: Collection[str]) -> None:
         """Raise TypeError if a call with these arguments certainly cannot reach the function."""
+        shape = (len(args), *keywords)
+        if shape in self._fitting:
+            return
         for signature, leading, added in self.required:
             repeated = added.intersection(keywords)
             if repeated:
@@ -70,6 +77,8 @@ class Parameters:
                 # `**kwargs` takes the name of a positional-only parameter, but some versions of bind() refuse it.
                 passed -= {parameter.name for parameter in declared if parameter.kind is Parameter.POSITIONAL_ONLY}
             signature.bind(*[None] * leading, *args, **dict.fromkeys(sorted(passed)))
+        if len(self._fitting) < _SHAPES_KEPT:
+            self._fitting.add(shape)
 
     def by_name(self, args: Sequence[object], kwargs: Mapping[str, object]) -> dict[str, object]:
         """Map parameter names to arguments. Those that fit none go under the names of `*args` and `**kwargs`."""

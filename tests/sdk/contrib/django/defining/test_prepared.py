@@ -125,3 +125,13 @@ def test_nothing_outlives_the_task_of_one_call():
     del for_call
 
     assert kept() is None
+
+
+def test_arguments_that_do_not_fit_are_refused_after_some_that_do():
+    declared = task(work)
+    declared.enqueue("a")
+    declared.enqueue(name="a")
+
+    for args, kwargs in [(["a", "b"], {}), (["a"], {"name": "b"}), ([], {"other": "a"})] * 2:
+        with pytest.raises(TypeError, match="does not accept these arguments"):
+            declared.enqueue(*args, **kwargs)

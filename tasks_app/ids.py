@@ -10,6 +10,8 @@ _TIME_DIGITS = 16  # The rest of an id is random.
 _ID = re.compile(r"[0-9a-f]{32}", re.ASCII)
 _lock = threading.Lock()
 _last = 0
+_random_words: list[int] = []
+os.register_at_fork(after_in_child=_random_words.clear)
 
 
 def is_id(text: object) -> bool:
@@ -26,10 +28,18 @@ def new_id(at_us: int) -> str:
         if 0 <= _last - stamp <= 1000 * 4096:
             stamp = _last + 1
         _last = stamp
-    random_bits = int.from_bytes(os.urandom(8), "big") & ((1 << 62) - 1)
+    random_bits = _random_word() & ((1 << 62) - 1)
     # 48 bits of milliseconds, the version (7), 12 bits of the fraction, the variant (0b10) and 62 random bits.
     value = ((stamp >> 12) % (1 << 48)) << 80 | 0x7 << 76 | (stamp & 0xFFF) << 64 | 0b10 << 62 | random_bits
     return f"{value:032x}"
+
+
+def _random_word() -> int:
+    """Reads the system's random bits in bulk, because each read lets other threads take the GIL."""
+    with _lock:
+        if not _random_words:
+            _random_words.extend(memoryview(os.urandom(4096)).cast("Q"))
+        return _random_words.pop()
 
 
 def id_floor(at_us: int) -> str:

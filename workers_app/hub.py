@@ -13,22 +13,25 @@ import asyncio
 import contextlib
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 
 from django.conf import settings
+from django.db import OperationalError
 
 from tasks_app import ids
+from tasks_app.databases.transactions import TRANSACTION_SECONDS_MAX
 from tasks_app.domain.core.claims import index_bookmarks
-from tasks_app.domain.core.submission import immediate_claim
+from tasks_app.domain.core.submission import submission
+from tasks_app.domain.core.submission.intake import Intake
 from tasks_app.domain.inquiries import asking
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import process_now_us
 from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.runtime.overload import Load, Use
-from tasks_app.runtime.threads import BoundedPool
+from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 from workers_app import telemetry
 from workers_app.background import Background, logging_errors
 from workers_app.claiming.dispatcher import Admit, Dispatcher
-from workers_app.claiming.new_work import ClaimsForNewWork
 from workers_app.claiming.rounds import Pacing
 from workers_app.claiming.scheduler import ClaimScheduler, SchedulerLimits
 from workers_app.connections.commit_queues import CommitQueues
@@ -100,7 +103,7 @@ class WorkersHub:
         self._by_session: dict[str, WorkerConnection] = {}
         self._timers: list[asyncio.Task[None]] = []
         self._background = Background()
-        self._stop_granting_claims: Callable[[], None] = lambda: None
+        self._stop_accepting: Callable[[], None] = lambda: None
         self._watch_count = 0
         self._just_closed_inquiries = False  # After closing inquiries, the next check looks for more.
         for pool in (self.claim_pool, self.watch_pool, self.commit_queues.pool, self.commit_queues.renewal_pool):
@@ -108,12 +111,25 @@ class WorkersHub:
 
     async def start(self) -> None:
         self._relay.subscribe(self._on_local_hint)
-        self._stop_granting_claims = immediate_claim.subscribe(ClaimsForNewWork(self.dispatcher))
+        self._stop_accepting = submission.subscribe(partial(self._accept_in_cycle, asyncio.get_running_loop()))
         self._timers = [
             asyncio.create_task(self._keep_ticking()),
             asyncio.create_task(_every(WATCH_SECONDS, self._watch, "watch")),
             asyncio.create_task(_every(settings.ORBIT.scan_cycle_ms / 1000, self._scan, "scan")),
         ]
+
+    def _accept_in_cycle(self, loop: asyncio.AbstractEventLoop, intake: Intake) -> None:
+        """Runs in the thread that accepts tasks, outside a transaction."""
+        # Only a queue that has run out of tasks can have a waiting worker.
+        if self.is_draining or not any(self.dispatcher.has_run_out(queue_id) for queue_id, _ in intake.new_work):
+            return
+        cycle = asyncio.run_coroutine_threadsafe(self.commit_queues.accept(intake), loop)
+        try:
+            cycle.result(2 * TRANSACTION_SECONDS_MAX)
+        except PoolSaturated as error:  # Nothing has run, so the tasks can get a transaction of their own.
+            telemetry.failed("cycle with new tasks", error)
+        except TimeoutError:  # The event loop has stopped. The caller must not take the tasks for refused.
+            raise OperationalError("the cycle with new tasks has not ended") from None
 
     def begin_drain(self) -> None:
         self.is_draining = True
@@ -137,7 +153,7 @@ class WorkersHub:
 
     async def stop(self) -> None:
         self.begin_drain()
-        self._stop_granting_claims()
+        self._stop_accepting()
         for connection in list(self._connections.values()):
             connection.end(CloseCode.NODE_RESTARTS, "the node is restarting")
         # Wait for the sockets to close, which releases their unstarted attempts.

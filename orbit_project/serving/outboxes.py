@@ -15,7 +15,6 @@ import os
 import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -27,32 +26,28 @@ from django.db.utils import ConnectionHandler
 from orbit_project.config.database_urls import DatabaseUrl
 from orbit_project.config.databases import database_settings
 from orbit_project.config.setting_values import OutboxConfig
+from orbit_project.serving.local_orbit import LocalOrbit
 from tasks_app.contract.barriers import OutboxBarriers
 from tasks_app.contract.outbox.exports import ExportedEntry, entries_to_export
-from tasks_app.contract.outbox.orbit import Orbit
-from tasks_app.contract.outbox.pruning import Pruner, Release
+from tasks_app.contract.outbox.pruning import Pruner
 from tasks_app.contract.outbox.relay import BATCH_ENTRIES_MAX, Rounds
-from tasks_app.contract.outbox.rows import Answer, Row, Sender, Status, Unsendable, body_of, queue_of
+from tasks_app.contract.outbox.rows import Answer, Row, Sender, Status
 from tasks_app.contract.outbox.table import OutboxTable
 from tasks_app.contract.outbox.wakeups import BATCHING_SECONDS, Listener, socket_address
-from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.core.submission.outbox_requests import queue_id_in, submission_of
+from tasks_app.domain.audit import SYSTEM, Actor
+from tasks_app.domain.core.submission.outbox_requests import submission_of
 from tasks_app.domain.core.submission.submission import Accepted, accept_some
-from tasks_app.domain.outbox_rows import BODY_DEPTH_MAX, Delivery
-from tasks_app.domain.queries import reads
-from tasks_app.domain.retention import succeeded_tasks
-from tasks_app.domain.tenants.applications import queues_by_name
 from tasks_app.domain.tenants.credentials import Principal, operator_of
-from tasks_app.errors import IdempotencyConflict, InvalidArgument, NotFound, OrbitError
+from tasks_app.errors import IdempotencyConflict, InvalidArgument, NotFound
 from tasks_app.models import Namespace
 from tasks_app.observability import telemetry
 from tasks_app.rules.priority_levels import DJANGO_PRIORITIES, possible_levels
 from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.periodic import Loop
 from tasks_app.runtime.readiness import DatabaseHeld
-from tasks_app.states import FINAL_STATES
 from tasks_app.wire.strict_json import parse_document
 
+_log = logging.getLogger("orbit_project.serving.outbox_commands")  # Operators may filter logs by this name.
 POLL_SECONDS: Final = 0.2
 # the column `destination` for the project's main `TASKS` alias, the only one that is sent
 _MAIN_DESTINATION: Final = ""
@@ -132,23 +127,21 @@ class Outbox:
             self._databases.close_all()
 
 
-class _ThisServer(Orbit):
-    """The relay's link to Orbit. It calls the domain directly, as an operator of `application/namespace`."""
-
-    log = logging.getLogger("orbit_project.serving.outbox_commands")  # Operators may filter logs by this name.
+class _ThisServer(LocalOrbit):
+    """Acts as an operator of `application/namespace`."""
 
     def __init__(self, namespace: str) -> None:
+        super().__init__()
         self._namespace = namespace
 
+    def _actor(self, principal: Principal) -> Actor:
+        return SYSTEM
+
+    def _same_call(self, principal: Principal, key: str, request: str) -> str | None:
+        return same_call(principal, self._queue_ids, key, request)
+
     def _request(self, sender: Sender, rows: Sequence[Row]) -> list[Answer]:
-        principal = self._principal()
-        queue_ids = queues_by_name(principal.namespace_id)
-        try:
-            body = body_of(sender, rows, partial(queue_id_in, principal, queue_ids))
-            answers = Delivery(principal, SYSTEM, parse_document(body, depth_max=BODY_DEPTH_MAX)).answers()
-        except OrbitError as error:
-            raise Unsendable(error.code, error.message) from error
-        answers = [_reconsidered(principal, queue_ids, row, answer) for row, answer in zip(rows, answers, strict=True)]
+        answers = super()._request(sender, rows)
         for row, answer in zip(rows, answers, strict=True):
             if row.members["kind"] == "CALL" and answer.status in _METRIC_LABELS:
                 telemetry.outbox_entry(_METRIC_LABELS[answer.status])
@@ -162,14 +155,8 @@ class _ThisServer(Orbit):
         """
         return False
 
-    def has_ended(self, task_id: str) -> bool:
-        # A missing task may have been lost in a restore, and `orbit_recover` then needs its entry.
-        task = reads.find(self._principal(), task_id)
-        return task is not None and task.state in FINAL_STATES
-
-    def release(self, keys: Sequence[str]) -> Release:
-        """Return the keys whose tasks retention has deleted, so that their entries can go too."""
-        return succeeded_tasks.release_generated_keys(self._principal(), keys)
+    def log(self, level: int, text: str) -> None:
+        _log.log(level, "%s", text)
 
     def report_refusal(self, entry_id: int, key: str, answer: Answer) -> None:
         telemetry.outbox_entry("refused", entry=f"{self._namespace} {entry_id}", code=answer.code)
@@ -177,25 +164,12 @@ class _ThisServer(Orbit):
     def report_delay(self, answer: Answer) -> None:
         telemetry.outbox_entries_postponed(self._namespace, answer.code, answer.message)
 
-    def _principal(self) -> Principal:
+    def _read_principal(self) -> Principal:
         application, _, namespace = self._namespace.partition("/")
         namespace_row = Namespace.objects.filter(application__name=application, name=namespace).first()
         if namespace_row is None:
             raise NotFound(f"ORBIT_OUTBOXES: there is no namespace {self._namespace}")
         return operator_of(namespace_row.namespace_id)
-
-
-def _reconsidered(principal: Principal, queue_ids: dict[str, str], row: Row, answer: Answer) -> Answer:
-    """Take back a refusal if the queue was only just deleted, or if the key's task is the same call in another form."""
-    if row.request is None:
-        return answer
-    # `queue_ids` was read before the delivery, so a queue that is still in it was deleted in between.
-    if answer.queue_is_deleted and queue_of(row.request) in queue_ids:
-        return Answer(Status.WAITING)  # The next round creates the queue again.
-    if answer.code == "IDEMPOTENCY_CONFLICT":
-        task_id = same_call(principal, queue_ids, str(row.members["key"]), row.request)
-        return answer if task_id is None else Answer(Status.DONE, task_id)
-    return answer
 
 
 def address_of(database: DatabaseUrl, *, base: os.PathLike[str]) -> bytes:

@@ -5,7 +5,7 @@ Most members return a fragment of SQL. `key` names one or more key columns. An *
 
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping, Sequence, Sized
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
@@ -16,6 +16,27 @@ Rows = Sequence[Sequence[Any]]
 SUBSTITUTE_INDEXES: Final = {"task_in_state": "task_to_claim"}
 
 type Parameters = Sequence[object] | Mapping[str, object] | None
+
+
+class Preparable(str):
+    """SQL that runs for every task, and whose best plan depends neither on its values nor on the tables' sizes."""
+
+    __slots__ = ()
+
+
+class Packet(str):
+    """The SQL of several statements that share a round trip."""
+
+    statements: Sequence[Query]
+
+    def __new__(cls, statements: Sequence[Query]) -> Self:
+        packet = super().__new__(cls, "; ".join(sql for sql, _ in statements))
+        packet.statements = statements
+        return packet
+
+    @property
+    def params(self) -> list[Any]:
+        return [value for _, params in self.statements for value in params]
 
 
 class Dialect(ABC):
@@ -148,6 +169,11 @@ class Dialect(ABC):
     def long_text_type(self, connection: BaseDatabaseWrapper) -> str:
         """The column type for up to 16 MiB of exact text."""
 
+    def lock_for_writes_or_fail(self, table: str) -> str:
+        """Takes the lock on a whole table that an update of its rows needs, and fails instead of waiting for it."""
+        # MariaDB applies NOWAIT to that lock too. MySQL reads the hint instead, whose least value is a second.
+        return f"SELECT /*+ SET_VAR(lock_wait_timeout = 1) */ 1 FROM {table} WHERE FALSE FOR UPDATE NOWAIT"
+
     def force_primary_key(self) -> str:
         """The hint for `WHERE id IN (…)`. Without it, InnoDB scans a table that its statistics describe as small."""
         return self.force_unique_index("PRIMARY")
@@ -168,7 +194,7 @@ class Dialect(ABC):
         """
         first = sorted(row_ids[:count])
         rows = f"{table}{self.force_primary_key()} WHERE {key} IN ({placeholders(first)}) AND {where}"
-        return f"SELECT {columns} FROM {rows} ORDER BY {key}{self.for_update(skip_locked=True)}", first
+        return Preparable(f"SELECT {columns} FROM {rows} ORDER BY {key}{self.for_update(skip_locked=True)}"), first
 
     def combine_writes(self, writes: Sequence[Query]) -> list[Query]:
         """Returns as few statements as possible for writes to different rows, whose row counts are not needed.
@@ -206,7 +232,7 @@ def insert_statement(
 ) -> tuple[str, list[Any]]:
     row_placeholders = f"({placeholders(columns)})"
     sql = f"{verb} {table} ({', '.join(columns)}) VALUES {', '.join([row_placeholders] * len(rows))}"
-    return sql, [value for row in rows for value in row]
+    return Preparable(sql), [value for row in rows for value in row]
 
 
 def placeholders(values: Sized) -> str:

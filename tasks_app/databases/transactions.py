@@ -20,13 +20,14 @@ import random
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import islice
 from typing import Any, Final, TypeVar
 
 from django.db import DatabaseError, Error, IntegrityError, InterfaceError, OperationalError, connections, transaction
 
 from tasks_app.databases import time_limits
 from tasks_app.databases.backend import ErrorCode, backend_of
-from tasks_app.databases.dialect import Query, insert_statement
+from tasks_app.databases.dialect import Packet, Query, insert_statement
 from tasks_app.databases.error_codes import ENGINES, ROLLED_BACK_CODES
 from tasks_app.databases.pool import borrower
 from tasks_app.instants import process_now_us
@@ -69,6 +70,7 @@ class Tx:
         self._after_commit: list[Callable[[], None]] = []
         self._failure: Error | None = None
         self._rolls_back = False
+        self._sent_ahead: list[tuple[Sequence[Query], list[list[tuple[Any, ...]]]]] = []  # each with room for its rows
         backend = backend_of(self.connection)
         self._sends_batches = backend.sends_batches
         self.dialect = backend.dialect
@@ -139,7 +141,26 @@ class Tx:
 
     def queries(self, *queries: Query) -> list[list[tuple[Any, ...]]]:
         """Returns the rows of several SELECTs, in one round trip if the driver supports it."""
-        if not self._sends_batches:
+        ahead, self._sent_ahead = self._sent_ahead, []
+        results = iter(self._read([*(query for group, _ in ahead for query in group), *queries]))
+        for group, rows in ahead:
+            rows.extend(islice(results, len(group)))
+        return list(results)
+
+    def send_ahead(self, *queries: Query) -> Callable[[], list[list[tuple[Any, ...]]]]:
+        """Makes SELECTs go first in the next call of `queries`. The result returns their rows, or sends them itself."""
+        rows: list[list[tuple[Any, ...]]] = []
+        self._sent_ahead.append((queries, rows))
+
+        def read() -> list[list[tuple[Any, ...]]]:
+            if not rows:
+                self.queries()
+            return rows
+
+        return read
+
+    def _read(self, queries: Sequence[Query]) -> list[list[tuple[Any, ...]]]:
+        if not self._sends_batches or not queries:
             return [self.rows(sql, params) for sql, params in queries]
         return self._send(queries, lambda: list(self._cursor.fetchall()))
 
@@ -162,9 +183,9 @@ class Tx:
         return list(self._cursor.fetchall()) if self._cursor.description else []
 
     def _send(self, statements: Sequence[Query], read: Callable[[], T]) -> list[T]:
-        packet = "; ".join(sql for sql, _ in statements)
+        packet = Packet(statements)
         try:
-            self._cursor.execute(packet, [value for _, params in statements for value in params])
+            self._cursor.execute(packet, packet.params)
             results = [read()]
             while self._cursor.nextset():
                 results.append(read())

@@ -48,6 +48,7 @@ from tasks_app.domain.cancels.standing_cancels import Criteria, StandingCancel, 
 from tasks_app.domain.controls import relayed_cancels
 from tasks_app.domain.core.records import references
 from tasks_app.domain.core.submission import submission
+from tasks_app.domain.core.submission.intake import OnAccept
 from tasks_app.domain.core.submission.outbox_requests import plan_task_of, read_stored_task
 from tasks_app.domain.core.submission.values import Submission
 from tasks_app.domain.plans import editing
@@ -139,6 +140,7 @@ class Delivery:
     document: JsonNode
     is_over: Callable[[], bool] = lambda: False
     reread: Callable[[], Principal] | None = None
+    on_accept: OnAccept | None = None
 
     def answers(self) -> list[Answer]:
         body = read_message(self.document, OutboxRows)
@@ -189,7 +191,8 @@ class Delivery:
 
     def _accept(self, calls: Sequence[Submission]) -> list[Answer]:
         answers = []
-        for call, result in zip(calls, submission.accept_all(self.principal, calls, is_over=self.is_over), strict=True):
+        results = submission.accept_all(self.principal, calls, is_over=self.is_over, on_accept=self.on_accept)
+        for call, result in zip(calls, results, strict=True):
             if result.receipt is not None:
                 answers.append(Answer(Status.DONE, result.receipt.task_id))
             elif result.error is None:  # The batch stopped before this call was tried.

@@ -73,7 +73,7 @@ class FullConnection:
     def capacity_after(self, ended: int) -> int:
         return ended
 
-    def unsafe_starts_after(self, ended: int) -> None:
+    def unsafe_starts_after(self, ended: int, *, may_probe: bool) -> None:
         return None
 
     def deliver(self, offers: Sequence[Offer]) -> None:

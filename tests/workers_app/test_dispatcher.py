@@ -3,7 +3,6 @@
 import asyncio
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from itertools import product
 from types import SimpleNamespace
@@ -17,7 +16,6 @@ from tasks_app.domain.core.claims.claims import ClaimOutcome, ClaimRequest, Empt
 from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.runtime.threads import BoundedPool
 from tests.workers_app.scheduling import PREPARE, RENDER, claimant
-from workers_app.claiming import new_work
 from workers_app.claiming.dispatcher import Dispatcher
 from workers_app.claiming.scheduler import ClaimScheduler, SchedulerLimits
 
@@ -85,7 +83,7 @@ class Connection:
     def capacity_after(self, ended: int) -> int:
         return ended
 
-    def unsafe_starts_after(self, ended: int) -> None:
+    def unsafe_starts_after(self, ended: int, *, may_probe: bool) -> None:
         return None
 
     def deliver(self, offers: Sequence[Any]) -> None:
@@ -372,6 +370,10 @@ async def test_a_slot_that_becomes_free_during_a_claim_gets_the_slow_keys_task(
     await connection.has(1)
 
 
+def claim_for(dispatcher, handler_ref):
+    return dispatcher.combined_claim({}, new_work=[("q", handler_ref)])
+
+
 class TestClaimsForNewWork:
     @pytest.fixture
     async def waiting(self, dispatcher, database):
@@ -379,30 +381,23 @@ class TestClaimsForNewWork:
         await claims_ended(dispatcher, database)
         return connection
 
-    async def test_an_accepting_thread_claims_for_the_waiting_worker(self, dispatcher, database, waiting, monkeypatch):
-        monkeypatch.setattr(new_work, "ANSWER_SECONDS_MAX", 60)
-        turn = await asyncio.to_thread(new_work.ClaimsForNewWork(dispatcher), "q", RENDER)
-        assert dispatcher.claim_for_new_work("q", RENDER) is None  # one claim of an application at a time
+    async def test_an_accepting_transaction_claims_for_the_waiting_worker(self, dispatcher, database, waiting):
+        request, outcome = claim_for(dispatcher, RENDER)
+        assert claim_for(dispatcher, RENDER) is None  # one claim of an application at a time
         database.tasks = 1
-        turn.report(database.claim(turn.request))
+        outcome.set_result(database.claim(request))
         await waiting.has(1)
         await claims_ended(dispatcher, database, 2)
 
-    async def test_a_thread_that_gives_up_leaves_no_turn_taken(self, dispatcher, waiting):
-        with ThreadPoolExecutor() as thread:
-            assert thread.submit(new_work.ClaimsForNewWork(dispatcher), "q", RENDER).result() is None  # blocks the loop
-        await asyncio.sleep(0)
-        assert not dispatcher.claims_running
-
     async def test_it_does_not_overtake_another_application(self, dispatcher, database, waiting):
         Connection(dispatcher, 1, "other", name="c2", application="b")
-        assert dispatcher.claim_for_new_work("q", RENDER) is None
+        assert claim_for(dispatcher, RENDER) is None
         await claims_ended(dispatcher, database, 2)
 
     async def test_it_needs_a_free_slot_for_the_handler(self, dispatcher, waiting):
-        assert dispatcher.claim_for_new_work("q", PREPARE) is None
+        assert claim_for(dispatcher, PREPARE) is None
         dispatcher.want("c1", 0)
-        assert dispatcher.claim_for_new_work("q", RENDER) is None
+        assert claim_for(dispatcher, RENDER) is None
 
 
 async def test_a_queue_needs_the_events_of_other_nodes_only_after_its_backlog(

@@ -164,7 +164,7 @@ def peers() -> Mock:
 
 def share_of(spreading: Spreading, tasks: range, *, now: float, held: int = 0, tier: int = 0, **more: bool) -> int:
     candidates = [Candidate(tier, number, 0, str(number), "q") for number in tasks]
-    return spreading.for_claim(("q",), Slots(held, 10), now, **more)(Mock(), candidates)
+    return spreading.for_claim(("q",), Slots(held, 10), now, **more)(Mock(), candidates, 0)
 
 
 @pytest.mark.parametrize(

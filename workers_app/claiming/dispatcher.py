@@ -1,8 +1,7 @@
 """Runs the claims that the scheduler allows, and hands the claimed tasks to connections.
 
-A claim normally runs in the claim pool. To save a commit, it can instead be lent to the transaction that finishes the
-worker's attempts (`combined_claim`), or to one that accepts a task for an idle worker (`claim_for_new_work`). Only the
-claim's transaction runs in a thread.
+A claim normally runs in the claim pool. To save a commit, it can instead be lent to a transaction that finishes the
+worker's attempts or accepts tasks for it (`combined_claim`). Only the claim's transaction runs in a thread.
 
 The dispatcher also turns hints into announcements, and tells the event tail which events it needs.
 
@@ -204,12 +203,15 @@ class Dispatcher:
     async def _run_in_pool(self, request: ClaimRequest) -> ClaimOutcome:
         return await self._pool.run(lambda: self._claim(request), key=request.claimant.application_id)
 
-    def combined_claim(self, ended: Mapping[str, int], successor_queues: Iterable[str] = ()) -> LentClaim | None:
-        """Lends the next claim to a transaction that finishes attempts, if the claim is for one of their connections.
+    def combined_claim(
+        self, ended: Mapping[str, int], successor_queues: Iterable[str] = (), new_work: Collection[tuple[str, int]] = ()
+    ) -> LentClaim | None:
+        """Lends the next claim to a transaction that finishes attempts or accepts tasks, if the claim is for one of the
+        attempts' connections or for a worker that awaits such a task.
 
-        `ended` counts those attempts by connection. The caller runs the returned request in its transaction, answers
-        the workers, and then passes the outcome to the returned future. That transaction may make a sequence's next
-        task ready in one of `successor_queues`.
+        `ended` counts those attempts by connection, and `new_work` has the queues and handlers of the tasks. The caller
+        runs the returned request in its transaction, answers the workers, and then passes the outcome to the returned
+        future. That transaction may make a sequence's next task ready in one of `successor_queues`.
         """
         for queue_id in successor_queues:
             self._scheduler.announce_work(queue_id=queue_id)
@@ -218,14 +220,22 @@ class Dispatcher:
             registration.spreading.attempts_ended(ended[connection_id], time.monotonic())
             # The workers' shares change, so tasks that a claim has left to peers may now be taken.
             self._last_claims.shares_changed(registration.claimant)
+        new_queues = {queue_id for queue_id, _ in new_work}
         for connection_id, count in ended.items():
-            turn = self._take_turn_of(connection_id, count)
+            turn = self._take_turn_of(connection_id, count, new_queues)
             if turn is not None:
                 return self._lend(turn, ended=count)
+        for queue_id, handler_ref in new_work:
+            turn = self._scheduler.take_turn_for_new_task(queue_id, handler_ref, time.monotonic())
+            if turn is not None:
+                return self._lend(turn)
         return None
 
-    def _take_turn_of(self, connection_id: str, ended: int) -> ClaimTurn | None:
-        """Returns the connection's turn for the capacity that `ended` attempts will free, if it may claim now."""
+    def _take_turn_of(self, connection_id: str, ended: int, new_work: set[str]) -> ClaimTurn | None:
+        """Returns the connection's turn for the capacity that `ended` attempts will free, if it may claim now.
+
+        `new_work` has the queues to which the same transaction adds tasks.
+        """
         registration = self._registrations.get(connection_id)
         if registration is None:
             return None
@@ -234,7 +244,7 @@ class Dispatcher:
             return None
         # A finish may free a permit, but its hint comes only after the commit, which is too late for this claim.
         limited_queues = self._last_claims.limited_queues
-        for queue_id in limited_queues.intersection(registration.claimant.queue_ids):
+        for queue_id in (limited_queues | new_work).intersection(registration.claimant.queue_ids):
             self._scheduler.announce_work(queue_id=queue_id)
         self._notice_free_slot(registration, capacity)
         turn = self._scheduler.take_turn_of(connection_id, capacity, time.monotonic(), self._running_attempts())
@@ -246,10 +256,14 @@ class Dispatcher:
         """Whether the queue is exhausted. Any thread may ask."""
         return queue_id in self._last_claims.exhausted_queues
 
-    def claim_for_new_work(self, queue_id: str, handler_ref: int) -> LentClaim | None:
-        """Lends a claim to the transaction that accepts a task, if a worker is waiting for such a task."""
-        turn = self._scheduler.take_turn_for_new_task(queue_id, handler_ref, time.monotonic())
-        return None if turn is None else self._lend(turn)
+    def is_saturated(self, namespace_id: str) -> bool:
+        """Whether the namespace's workers have no free slot, and a backlog to refill them from. Any thread may ask."""
+        own = [each for each in list(self._registrations.values()) if each.claimant.namespace_id == namespace_id]
+        backlogged = self._last_claims.backlogged_queues
+        return bool(own) and all(
+            each.connection.is_full and any(queue_id in backlogged for queue_id in each.claimant.queue_ids)
+            for each in own
+        )
 
     def _lend(self, turn: ClaimTurn, *, ended: int = 0) -> LentClaim:
         """Begins a claim that counts as running until the caller sets the returned future."""

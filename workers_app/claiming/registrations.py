@@ -23,6 +23,10 @@ class WorkerConnection(Protocol):
         """How many tasks the worker prefetches beyond its slots."""
 
     @property
+    def is_full(self) -> bool:
+        """Whether it has a task for each slot."""
+
+    @property
     def slow_keys(self) -> frozenset[tuple[str, str | None]]:
         """The fairness keys, each with its queue, whose tasks are too slow to prefetch."""
 
@@ -33,8 +37,11 @@ class WorkerConnection(Protocol):
     def capacity_after(self, ended: int) -> int:
         """The number of tasks to claim once `ended` attempts have finished."""
 
-    def unsafe_starts_after(self, ended: int) -> UnsafeStarts | None:
-        """Allows the next claim to start tasks that are not safe to repeat, once `ended` attempts have finished."""
+    def unsafe_starts_after(self, ended: int, *, may_probe: bool) -> UnsafeStarts | None:
+        """Allows the next claim to start tasks that are not safe to repeat, once `ended` attempts have finished.
+
+        With `may_probe`, this can ask the worker whether it is alive.
+        """
 
     def undo_starts(self, tasks: Sequence[TaskRow]) -> None:
         """Releases tasks that a claim may have started without offering them."""
@@ -62,6 +69,7 @@ class Registration:
             # is free, but the filter may refuse every task.
             slow_keys = frozenset()
             share = None
+        expects_work = not turn.is_speculative
         return ClaimRequest(
             self.claimant,
             turn.queue_ids,
@@ -70,7 +78,7 @@ class Registration:
             allocate,
             starter=connection.starter_for_claims,
             starts_ahead=connection.reserve > 0,
-            unsafe_starts=connection.unsafe_starts_after(ended),
+            unsafe_starts=connection.unsafe_starts_after(ended, may_probe=expects_work and turn.free_slots > 0),
             free_slots=turn.free_slots,
             slow_keys=slow_keys,
             is_speculative=turn.is_speculative,

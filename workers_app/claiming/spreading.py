@@ -68,7 +68,7 @@ class Spreading:
         self._forget_old_ends(now)
         ended = len(self._ended_at)
 
-        def share(tx: Tx, candidates: Sequence[Candidate]) -> int:
+        def share(tx: Tx, candidates: Sequence[Candidate], unwritten: int) -> int:
             arrivals = [(candidate.task_id, candidate.available_at) for candidate in candidates]
             left_at = self._left_at.pop(queue_ids, {})
             waits_of_left_tasks = [now - left_at[arrival] for arrival in arrivals if arrival in left_at]
@@ -86,7 +86,7 @@ class Spreading:
             demand = self._peers.demand(tx, self._claimant, {candidate.queue_id for candidate in candidates})
             if demand is not None:
                 rule = prefetch_share if prefetches else even_share
-                count = min(count, rule(own, demand))
+                count = min(count, rule(own, demand._replace(waiting=demand.waiting + unwritten)))
 
             if count < len(candidates):
                 self._left_at[queue_ids] = {arrival: left_at.get(arrival, now) for arrival in arrivals}

@@ -10,7 +10,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TypeVar
 
 from django.conf import settings
 
@@ -36,11 +35,10 @@ from tasks_app.rules.rulings import Report
 from tasks_app.runtime.overload import Load
 from workers_app import telemetry
 from workers_app.connections.commit_queues import CommitQueue, CommitQueues, fetch_steps
+from workers_app.connections.group_commit import MayWait
 from workers_app.connections.owned_attempts import OwnedAttempt, OwnedAttempts, Stage
 from workers_app.connections.slow_keys import SlowKeys
 from workers_app.database_clock import DatabaseClock
-
-AnyItem = TypeVar("AnyItem", bound=Item)
 
 # A renewal is *early* if it comes well before it is due. Each raises its attempt's `early_renewals`, and a timely one
 # lowers it. Above this count, answers are delayed.
@@ -193,13 +191,15 @@ class AttemptMessages:
         is_known = item.ref.task_id != attempt_items.NO_TASK_ID
         return self.accepts_late_results and result.answer is Answer.LOST and is_known
 
-    async def finish(self, items: Sequence[FinishItem]) -> list[Result]:
+    async def finish(self, items: Sequence[FinishItem], *, may_wait: MayWait | None = None) -> list[Result]:
+        """While `may_wait()`, successes on which no start depends wait briefly for others to share their commit."""
         for item in items:
             if (progress_written := self._progress_writes.get(item.attempt_id)) is not None:
                 await progress_written.wait()
         for item in items:
             self._prepare_finish(item)
-        results = await self._finish(items)
+        is_urgent = any(item.outcome is not Report.SUCCEEDED or item.next or item.successor_queue_id for item in items)
+        results = await self._finish(items, None if is_urgent else may_wait)
         return await self._start_remaining(items, results)
 
     def _prepare_finish(self, item: FinishItem) -> None:
@@ -216,8 +216,8 @@ class AttemptMessages:
         if item.next is not None and item.next.fencing_token != attempt_items.NO_TOKEN:
             item.starter = self.starter  # This lets the same transaction start `next`.
 
-    async def _finish(self, items: Sequence[FinishItem]) -> list[Result]:
-        results = await self._commit(self.queues.dispatch, items)
+    async def _finish(self, items: Sequence[FinishItem], may_wait: MayWait | None) -> list[Result]:
+        results = await self._commit(self.queues.dispatch, items, may_wait=may_wait)
         for item, result in zip(items, results, strict=True):
             if result.answer is Answer.LOST:
                 self._forget(item.ref, running=True)
@@ -296,8 +296,13 @@ class AttemptMessages:
             else:
                 return [result.attempt_id for result in results if result.answer is Answer.RELEASED]
 
-    async def _commit(
-        self, queue: CommitQueue[AnyItem], items: Sequence[AnyItem], *, malformed: Answer = Answer.LOST
+    async def _commit[T: Item](
+        self,
+        queue: CommitQueue[T],
+        items: Sequence[T],
+        *,
+        malformed: Answer = Answer.LOST,
+        may_wait: MayWait | None = None,
     ) -> list[Result]:
         """Commits the valid items. An id or token that Orbit cannot have issued gets the answer `malformed`."""
         refusals = [_refusal(item, malformed) for item in items]
@@ -305,7 +310,8 @@ class AttemptMessages:
         for item in valid:
             for ref in item.attempts:
                 self._complete_ref(ref)
-        committed = await queue.run(valid, application_id=self.principal.application_id) if valid else ()
+        application_id = self.principal.application_id
+        committed = await queue.run(valid, application_id=application_id, may_wait=may_wait) if valid else ()
         results = iter(committed)
         return [refusal or next(results) for refusal in refusals]
 

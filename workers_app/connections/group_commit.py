@@ -1,8 +1,9 @@
 """Group commit: requests that arrive during a transaction share the next one.
 
-An idle batcher commits at once. A second transaction starts concurrently only if the first takes much longer than
-recent ones. A failed batch is split and retried, so that one bad request cannot fail the others. Only requests with the
-same key (their application) share a transaction, so one application's lock waits do not delay another.
+An idle batcher commits at once, unless all its requests say that they may wait. A second transaction starts
+concurrently only if the first takes much longer than recent ones. A failed batch is split and retried, so that one bad
+request cannot fail the others. Only requests with the same key (their application) share a transaction, so
+one application's lock waits do not delay another.
 """
 
 import asyncio
@@ -18,6 +19,9 @@ from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 from tasks_app.shares import may_take
 
+DELAY_SECONDS_MAX = 0.02  # for a request that may wait
+
+type MayWait = Callable[[], bool]
 type Transaction[Item, Result] = Callable[[Sequence[Item], BoundedPool, Hashable], Awaitable[Sequence[Result]]]
 
 
@@ -33,6 +37,8 @@ def in_thread[Item, Result](work: Callable[[Sequence[Item]], Sequence[Result]]) 
 class _Request[Item, Result]:
     items: Sequence[Item]
     results: asyncio.Future[Sequence[Result]]
+    may_wait: MayWait | None
+    arrived_at: float = field(default_factory=time.monotonic)
 
 
 @dataclass(slots=True)
@@ -41,6 +47,7 @@ class _Queue[Item, Result]:
     waiting: deque[_Request[Item, Result]] = field(default_factory=deque)
     active: dict[asyncio.Task[None], float] = field(default_factory=dict)  # each with its start time
     timer: asyncio.TimerHandle | None = None
+    is_flush_due: bool = False
 
 
 class Batcher[Item, Result]:
@@ -70,29 +77,33 @@ class Batcher[Item, Result]:
         self._queues: dict[Hashable, _Queue[Item, Result]] = {}
         self._waiting = 0
 
-    async def run(self, items: Sequence[Item], *, key: Hashable) -> Sequence[Result]:
+    async def run(self, items: Sequence[Item], *, key: Hashable, may_wait: MayWait | None = None) -> Sequence[Result]:
         """Returns the results after the commit. Raises PoolSaturated or the transaction's error."""
         queue = self._queues.get(key) or _Queue(key)
         # The more requests one key has waiting, the more places it must leave free for other keys.
         if not may_take(len(queue.waiting), self._requests_max - self._waiting):
             raise PoolSaturated("too many requests are waiting")
         self._queues[key] = queue
-        request: _Request[Item, Result] = _Request(items, asyncio.get_running_loop().create_future())
+        request: _Request[Item, Result] = _Request(items, asyncio.get_running_loop().create_future(), may_wait)
         queue.waiting.append(request)
         self._waiting += 1
-        if len(queue.waiting) == 1:
-            # The flush is deferred, so that the other requests of this event loop iteration can join.
-            asyncio.get_running_loop().call_soon(self._flush, queue)
+        self._flush_soon(queue)
         return await request.results
+
+    def _flush_soon(self, queue: _Queue[Item, Result]) -> None:
+        """The flush is deferred, so that the other requests of this event loop iteration can join."""
+        if not queue.is_flush_due:
+            queue.is_flush_due = True
+            asyncio.get_running_loop().call_soon(self._flush, queue)
 
     def _flush(self, queue: _Queue[Item, Result]) -> None:
         """Starts transactions for the waiting requests, or sets a timer if they should wait for a running one."""
+        queue.is_flush_due = False
         while queue.waiting:
-            if queue.active:
-                remaining = self._seconds_until_concurrent(queue)
-                if remaining > 0:
-                    self._flush_after(queue, remaining)
-                    return
+            remaining = self._seconds_until_concurrent(queue) if queue.active else _seconds_to_gather(queue)
+            if remaining > 0:
+                self._flush_after(queue, remaining)
+                return
             pool = next((pool for pool in self._pools if pool.is_idle_for(queue.key)), None)
             if pool is None:
                 if queue.active:  # Try again later, with a larger batch.
@@ -102,8 +113,10 @@ class Batcher[Item, Result]:
             batch = self._take(queue)
             if batch:
                 self._start(queue, batch, pool)
-        is_unused = not queue.active and queue.timer is None
-        if is_unused and self._queues.get(queue.key) is queue:  # A newer queue may have replaced this one.
+        if queue.timer is not None:
+            queue.timer.cancel()
+            queue.timer = None
+        if not queue.active and self._queues.get(queue.key) is queue:  # A newer queue may have replaced this one.
             del self._queues[queue.key]
 
     def _seconds_until_concurrent(self, queue: _Queue[Item, Result]) -> float:
@@ -113,8 +126,12 @@ class Batcher[Item, Result]:
         return max(queue.active.values()) + wait_seconds - time.monotonic()
 
     def _flush_after(self, queue: _Queue[Item, Result], seconds: float) -> None:
-        if queue.timer is None:
-            queue.timer = asyncio.get_running_loop().call_later(seconds, self._on_timer, queue)
+        loop = asyncio.get_running_loop()
+        if queue.timer is not None:
+            if queue.timer.when() <= loop.time() + seconds:
+                return
+            queue.timer.cancel()
+        queue.timer = loop.call_later(seconds, self._on_timer, queue)
 
     def _on_timer(self, queue: _Queue[Item, Result]) -> None:
         queue.timer = None
@@ -147,7 +164,7 @@ class Batcher[Item, Result]:
         self._patience.record(time.monotonic() - queue.active.pop(task))
         if not task.cancelled():
             task.result()  # `_commit` handles database errors, so this raises only a bug, which the loop then logs.
-        self._flush(queue)
+        self._flush_soon(queue)  # Its results take effect first, because they decide whether the next may wait.
 
     async def _commit(self, batch: list[_Request[Item, Result]], pool: BoundedPool, key: Hashable) -> None:
         items = [item for request in batch for item in request.items]
@@ -180,3 +197,10 @@ class Batcher[Item, Result]:
             middle = len(batch) // 2
             await self._commit(batch[:middle], pool, key)
             await self._commit(batch[middle:], pool, key)
+
+
+def _seconds_to_gather[Item, Result](queue: _Queue[Item, Result]) -> float:
+    conditions = {request.may_wait for request in queue.waiting}
+    if not all(may_wait is not None and may_wait() for may_wait in conditions):
+        return 0.0
+    return queue.waiting[0].arrived_at + DELAY_SECONDS_MAX - time.monotonic()

@@ -4,8 +4,9 @@ The `Dispatcher` runs the claims that the scheduler allows, and passes their tas
 `OfferQueue` until the worker can take them. A claim either starts a task at once, or makes a *reservation*, which the
 worker must then `start`. The worker's *reserve* is unrelated: it is the room for prefetched tasks beyond its slots.
 
-Unsafe starts are made only in a backlog of short tasks. If the worker dies while one is withheld, the task cannot have
-run, and is queued again instead of becoming UNKNOWN.
+An unsafe start is made for a free slot if the worker is heard during the claim, and otherwise only in a backlog of
+short tasks. If the worker dies before the offer is sent, the task cannot have run, and is queued again instead of
+becoming UNKNOWN.
 """
 
 import asyncio
@@ -19,6 +20,7 @@ from tasks_app.domain.core.claims.claims import Offer
 from tasks_app.domain.core.claims.values import UnsafeStarts
 from tasks_app.domain.core.records.rows import TaskRow
 from tasks_app.instants import US_PER_MS, US_PER_SECOND
+from tasks_app.limits import INBOUND_FRAMES_IN_FLIGHT_MAX
 from tasks_app.rules.attempt_items import FinishItem, Starter
 from tasks_app.states import Policy, TaskState
 from workers_app import telemetry
@@ -38,6 +40,7 @@ SILENCE_US_MAX = 60 * US_PER_SECOND
 # A worker *stalls* if it finishes nothing for a twentieth of the time of a reservation. It may be stuck or dead, so it
 # gets no unsafe starts, and its withheld tasks are released.
 STALLS_PER_RESERVATION = 20
+DELAYED_FINISHES_MAX = INBOUND_FRAMES_IN_FLIGHT_MAX // 4  # A worker can have only so many messages unanswered.
 
 
 class Offers:
@@ -71,6 +74,9 @@ class Offers:
         self._capabilities = opened.capabilities
         self._is_strict = self.claimant.policy is Policy.STRICT
         self._starts_on_offer = hello.start_on_offer
+        self._accepts_withheld = hello.start_unsafe
+        self._answers_probes = hello.probes
+        self._messages_heard = 0
         self._is_stopped = False
         self._stalls_at = 0  # when the worker stalls, unless it finishes another task
         self._unsent = OfferQueue(send=self._send_offer, must_wait=self._must_wait, on_stopped=self.request_tasks)
@@ -121,6 +127,10 @@ class Offers:
         return self.capacity.slots
 
     @property
+    def is_full(self) -> bool:
+        return len(self._owned) >= self.slots
+
+    @property
     def reserve(self) -> int:
         return self._claimable.reserve
 
@@ -147,14 +157,20 @@ class Offers:
 
     # -- Unsafe starts
 
-    def unsafe_starts_after(self, ended: int) -> UnsafeStarts | None:
+    def unsafe_starts_after(self, ended: int, *, may_probe: bool) -> UnsafeStarts | None:
         """The unsafe starts that a claim may make after `ended` attempts have finished, or None for none."""
         # A worker keeps a reserve only while its tasks are short.
-        is_in_backlog = self.reserve and self._attempts.clock.now_us() < self._stalls_at
-        if not self._attempts.accepts_unsafe_starts or not is_in_backlog:
-            return None
+        is_in_backlog = self._accepts_withheld and self.reserve and self._attempts.clock.now_us() < self._stalls_at
         # If the server and the worker both die, all of these become UNKNOWN, so each slot gets at most two.
-        return UnsafeStarts(limit=2 * self.slots - (len(self._owned) - ended))
+        limit = 2 * self.slots - (len(self._owned) - ended) if is_in_backlog else None
+        if not self._answers_probes or self.starter_for_claims is None:
+            return None if limit is None else UnsafeStarts(limit)
+        if ended:  # The claim's transaction has a message of this worker, as that of a `start` would.
+            return UnsafeStarts(limit, is_alive=lambda: True)
+        if may_probe and not is_in_backlog:
+            self._background.spawn(self._send(server_messages.probe()))
+        heard_before = self._messages_heard
+        return UnsafeStarts(limit, is_alive=lambda: self._messages_heard > heard_before)
 
     def slots_freed(self, finishes: Sequence[FinishItem]) -> None:
         """Sends withheld offers at once, without waiting for the commit of these finishes."""
@@ -167,6 +183,15 @@ class Offers:
             if item.snooze is not None and item.snooze.hold is not None:
                 self.withdraw_withheld()  # The new hold may cover these tasks.
         self._unsent.start_sending()
+
+    def may_delay_finishes(self) -> bool:
+        """Whether the slots have enough started tasks to go on with, so that finishes can wait for each other."""
+        owned = self._owned
+        reported, half = owned.reported, self.slots // 2
+        started_ahead = owned.running - reported - self.slots
+        # The worker starts a reservation only after its earlier finishes have been answered.
+        has_reservation = owned.running < len(owned)
+        return started_ahead > half and reported < min(half, DELAYED_FINISHES_MAX) and not has_reservation
 
     def _must_wait(self, offer: Offer) -> bool:
         """Whether the offer must stay unsent for now, as a withheld one must until a slot is free."""
@@ -205,6 +230,7 @@ class Offers:
         self._dispatcher.set_silent(self.connection_id, is_silent=True)
 
     def worker_answered(self) -> None:
+        self._messages_heard += 1
         if self.is_worker_silent:
             self._lease_lost_at = None
             self._dispatcher.set_silent(self.connection_id, is_silent=False)

@@ -111,6 +111,10 @@ class OwnedAttempts:
         """How many occupy a slot of the worker, or wait there for one."""
         return sum(attempt.stage is Stage.OFFERED for attempt in self._attempts.values())
 
+    @property
+    def reported(self) -> int:
+        return sum(attempt.stage is Stage.REPORTED for attempt in self._attempts.values())
+
     def get(self, attempt_id: str) -> OwnedAttempt | None:
         return self._attempts.get(attempt_id)
 

@@ -95,7 +95,7 @@ class Session:
                 declarations=self.inquiries.declarations,
             ),
             accepts_late_results=hello.late_results,
-            accepts_unsafe_starts=hello.start_unsafe,
+            accepts_unsafe_starts=hello.start_unsafe or hello.probes,
             connection_id=connection.connection_id,
         )
         self.offers = Offers(
@@ -151,7 +151,8 @@ class Session:
                 return server_messages.answer("fetched", re=seq, items=await attempts.fetch(message.items))
             case client_messages.Finish():
                 self.offers.slots_freed(message.items)
-                return server_messages.answer("finished", re=seq, items=await attempts.finish(message.items))
+                results = await attempts.finish(message.items, may_wait=self.offers.may_delay_finishes)
+                return server_messages.answer("finished", re=seq, items=results)
             case client_messages.Release():
                 return server_messages.answer("released", re=seq, items=await attempts.release(message.items))
             case client_messages.Log():

@@ -135,6 +135,10 @@ def _task(
     )
 
 
+def probe() -> str:
+    return _text(frames.Probe())
+
+
 def inquiries_due() -> str:
     return _text(frames.InquiriesDue())
 

@@ -18,6 +18,8 @@ The node's standard input is a socket, on which the parent first sends one line 
     burst       whether the project's worker runs only briefly; the node then does its due maintenance before it stops
     last_sent   with `tenant`: the id of the newest task that the outbox has sent
 
+Later, the parent may pass further sockets, on which the node sends the project's outbox (`project_outbox.py`).
+
 The node sends these lines:
 
     alive         every second; once the node serves, only if its event loop responds
@@ -42,9 +44,10 @@ import stat
 import sys
 import threading
 import time
-from collections.abc import Iterator, Sized
+from collections.abc import Callable, Iterator, Sized
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -59,6 +62,7 @@ from orbit_project.config.logs import start_tracing_if_enabled
 from orbit_project.config.setting_values import LoginKey
 from orbit_project.management.commands.migrate import Command as Migrate
 from orbit_project.serving.maintenance import catch_up
+from orbit_project.serving.project_outbox import serve_term
 from orbit_project.serving.roles import ROLES, compose
 from tasks_app.contract.driver_errors import refuses_login
 from tasks_app.databases.login_watch import lasting_refusal, watch_login
@@ -74,6 +78,7 @@ from tasks_app.observability import task_metrics
 from tasks_app.observability.database_messages import safe_message
 from tasks_app.runtime.newer_schema import schema_guard
 from tasks_app.runtime.periodic import Loop
+from workers_app.hub import WorkersHub
 
 POLL_SECONDS = 0.2
 EXIT_POLL_SECONDS = 5.0  # replaces POLL_SECONDS where the system reports the parent's exit
@@ -113,15 +118,19 @@ class Command(BaseCommand):
         guard.install()
         schema_guard.install()
         connection.close()
-        self._serve(parent, listener_descriptor=setup["listener"])
+        self._serve(parent, setup)
 
-    def _serve(self, parent: Parent, *, listener_descriptor: int) -> None:
+    def _serve(self, parent: Parent, setup: dict[str, Any]) -> None:
         try:
             start_tracing_if_enabled()
         except CommandError as error:  # The OTEL_ variables may be meant for the project alone.
             self.stderr.write(f"the node does not export traces: {error}")
-        listener = socket.socket(fileno=listener_descriptor)
+        listener = socket.socket(fileno=setup["listener"])
         node = compose(ROLES, is_multiprocess=False)
+        if "tenant" in setup:
+            (hub,) = (part for part in node.parts if isinstance(part, WorkersHub))
+            token = setup["tenant"]["tokens"][0]
+            parent.on_socket = partial(serve_term, token=token, is_saturated=hub.dispatcher.is_saturated)
         with pooling(settings.ORBIT.database_connections or EMBEDDED_DATABASE_CONNECTIONS) as pool:
             assert pool is not None
             Loop("connections", SHRINK_SECONDS, pool.shrink).start()
@@ -228,6 +237,7 @@ class Parent:
     def __init__(self, pid: int, *, is_burst: bool = False) -> None:
         self.uninterrupted = threading.Lock()
         self.has_disconnected = False
+        self.on_socket: Callable[[int], None] = os.close  # takes the descriptor of a socket that the parent has passed
         self._pid = pid
         self._is_burst = is_burst
         self._admitted = threading.Event()
@@ -278,9 +288,12 @@ class Parent:
             while os.getppid() == self._pid:
                 readable, _, _ = select.select([self._channel.fileno(), *exits], [], [], seconds)
                 if self._channel.fileno() in readable:
-                    if not self._channel.recv(1):
+                    data, descriptors, _, _ = socket.recv_fds(self._channel, 1, 1)
+                    if not data:
                         break
                     self._admitted.set()
+                    for descriptor in descriptors:
+                        self.on_socket(descriptor)
         self.has_disconnected = True
         if self._loop is not None:  # The node is serving, so let it stop in order before the exit is forced.
             if self._is_burst:

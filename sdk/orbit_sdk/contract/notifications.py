@@ -11,6 +11,7 @@ from typing import Any
 # After a notification, a sender stays *silent* for a moment (`Throttle`). This is the usual time.
 LONE_SECONDS = 0.015
 STREAM_SECONDS = 0.2  # the longer silence of a busy sender, whose commits are less than LONE_SECONDS apart
+STREAM = "stream"  # the payload of a notification that announces the longer silence
 PAYLOADS_MAX = 1024  # kept until `receive` is called; beyond it, the oldest are dropped
 _IDLE = 0  # libpq's status outside a transaction
 # This disconnects a frozen listener, for which PostgreSQL would keep notifications until its queue is full.

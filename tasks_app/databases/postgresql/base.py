@@ -5,8 +5,8 @@ To save round trips, the driver stays in autocommit mode, and BEGIN and the sett
 A standalone statement gets a preamble too, which applies because PostgreSQL runs a packet as one transaction. A
 *direct* connection, which has no pooler, keeps the usual settings in its session, so its plain reads need no preamble.
 
-There are no prepared statements and no server-side cursors. A connection is discarded if its server is gone or refuses
-writes, and the next one may reach another server.
+Only a direct connection prepares statements, and there are no server-side cursors. A connection is discarded if its
+server is gone or refuses writes, and the next one may reach another server.
 
 libpq has no timeout for a response. So a background thread shuts down the socket of each overdue request, which makes
 the blocked driver call fail.
@@ -19,7 +19,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Any, Final
 
-from django.db import Error, OperationalError
+from django.db import Error, InterfaceError, OperationalError
 from django.db.backends.postgresql import base as postgresql_base
 from django.db.backends.postgresql import operations
 from django.db.transaction import TransactionManagementError
@@ -28,9 +28,9 @@ from tasks_app.contract import notifications
 from tasks_app.contract.watchdog import Request, Watchdog
 from tasks_app.databases import time_limits
 from tasks_app.databases.backend import Backend, Channel
-from tasks_app.databases.dialect import Parameters, with_plain_values
+from tasks_app.databases.dialect import Packet, Parameters, Preparable, with_plain_values
 from tasks_app.databases.pooled_wrapper import PingingWrapper
-from tasks_app.databases.postgresql import drivers, errors, session
+from tasks_app.databases.postgresql import drivers, errors, prepared, session
 from tasks_app.databases.postgresql.dialect import PostgreSQLDialect
 from tasks_app.databases.postgresql.drivers import IS_PSYCOPG2, Connection, Cursor, driver
 from tasks_app.databases.postgresql.schema import DatabaseSchemaEditor
@@ -59,6 +59,8 @@ class DatabaseOperations(operations.DatabaseOperations):
     connection: DatabaseWrapper
 
     def last_executed_query(self, cursor: Any, sql: str, params: Any) -> str:
+        if isinstance(sql, Packet | Preparable):  # An EXECUTE would not show what ran.
+            return self.compose_sql(str(sql), params)
         return str(session.without_preamble(super().last_executed_query(cursor, sql, params) or sql))
 
     def lookup_cast(self, lookup_type: str, internal_type: str | None = None) -> str:
@@ -83,8 +85,9 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
     dialect = PostgreSQLDialect()
     sends_batches = not drivers.IS_PSYCOPG2  # whether each statement of a packet gives a result of its own
     has_result_sets = not drivers.IS_PSYCOPG2
-    session_attributes = ("_used_at", "_session_settings")  # These go to the pool with the connection.
+    session_attributes = ("_used_at", "_session_settings", "_prepared")  # These go to the pool with the connection.
     _session_settings: session.Settings | None = None  # what the session already has; None behind a pooler
+    _prepared: prepared.PreparedStatements
     _lock_wait = ROW_LOCK_SECONDS
     # The SQL call that took the current transaction's advisory lock. Another connection can make the same call to wait
     # for the transaction's end.
@@ -112,6 +115,7 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
 
     def init_connection_state(self) -> None:
         self._session_settings = None
+        self._prepared = prepared.PreparedStatements()
         super().init_connection_state()
         self._configure_session()
         self._require_one_server()
@@ -128,12 +132,18 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
                 " In Pgpool-II, set load_balance_mode=off"
             )
 
+    @property
+    def _search_path(self) -> str:
+        """Only a connection to a project's outbox has another than Orbit's schema."""
+        return str(self.settings_dict.get("SEARCH_PATH", session.SCHEMA))
+
     def _configure_session(self) -> None:
         info = self.connection.info
-        statement = session.session_settings(announced_pid=info.backend_pid, server_version=info.server_version)
+        usual = session.Settings(self._search_path)
+        statement = session.session_settings(usual, announced_pid=info.backend_pid, server_version=info.server_version)
         is_direct = self._send(statement)  # It returns a row only on a direct connection.
         if is_direct:
-            self._session_settings = session.USUAL
+            self._session_settings = usual
 
     @contextmanager
     def without_session_settings(self) -> Iterator[None]:
@@ -194,7 +204,7 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
             return []
         options = self.settings_dict["OPTIONS"]
         is_long = options["read_timeout"] > time_limits.RESPONSE_TIMEOUT_SECONDS
-        needed = session.Settings(options.get("assume_role"), self._lock_wait, is_long)
+        needed = session.Settings(self._search_path, options.get("assume_role"), self._lock_wait, is_long)
         if is_standalone_read and needed == self._session_settings:
             return []
         settings = session.local_settings(needed, self._session_settings, self.connection.info.server_version)
@@ -204,9 +214,23 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
         self._transaction_lock = f"pg_advisory_xact_lock({secrets.randbits(63)})"
         return [session.BEGIN, f"{settings}, {self._transaction_lock}"]
 
+    def with_prepared(self, query: str, args: Parameters) -> tuple[str, Parameters]:
+        """Replaces the statements that this session has prepared, or prepares now, with their EXECUTE."""
+        if self._session_settings is None or not isinstance(query, Packet | Preparable):
+            return query, args
+        statements = query.statements if isinstance(query, Packet) else [(query, list(args or ()))]
+        packet = Packet([self._prepared.shorten(sql, values, self._send_with_settings) for sql, values in statements])
+        return packet, packet.params
+
+    def _send_with_settings(self, statement: str) -> None:
+        self._send("; ".join([*self.preamble(is_standalone_read=False), statement]))
+
     @contextmanager
-    def round_trip(self, *, commits: bool = False) -> Iterator[None]:
-        """Limits a request's time, and translates its errors. With `commits`, any warning counts as an error."""
+    def round_trip(self, *, commits: bool = False, executes: bool = False) -> Iterator[None]:
+        """Limits a request's time, and translates its errors. With `commits`, any warning counts as an error.
+
+        `executes` means that the request may run prepared statements.
+        """
         connection = self.connection
         collector = drivers.collected_warnings(connection) if commits else nullcontext(list[str]())
         try:
@@ -216,6 +240,9 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
             state = errors.sqlstate(error)
             if connection.closed or errors.ends_connection(state):
                 self.is_lost = True
+            elif executes and state in prepared.STALE_STATES:
+                self.is_lost = True
+                raise InterfaceError(f"a prepared statement is out of date: {error}") from None
             elif state not in errors.ROLLED_BACK_STATES:
                 raise
             raise OperationalError(*error.args) from error
@@ -272,8 +299,6 @@ class CursorWrapper:
 
     def execute(self, query: str, args: Parameters = None) -> None:
         """Retries a plain read outside a transaction if its connection was lost."""
-        query, args = with_plain_values(query, args)
-        args = _searchable(query, args)
         try:
             return self._execute(query, args)
         except OperationalError:
@@ -290,9 +315,13 @@ class CursorWrapper:
             with self._connection.without_session_settings(), self._connection.round_trip():
                 self.cursor.execute(query, args)
             return
+        sent, args = self._connection.with_prepared(query, args)
+        sent, args = with_plain_values(sent, args)
+        args = _searchable(query, args)
         preamble = self._connection.preamble(is_standalone_read=is_standalone and bool(_PLAIN_READ.match(query)))
-        with self._connection.round_trip(commits=is_standalone and _WRITE.match(query) is not None):
-            self.cursor.execute("; ".join([*preamble, query]), args)
+        commits = is_standalone and _WRITE.match(query) is not None
+        with self._connection.round_trip(commits=commits, executes=isinstance(query, Packet | Preparable)):
+            self.cursor.execute("; ".join([*preamble, sent]), args)
         for _ in preamble:  # Skip the preamble's results.
             self.nextset()
 

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from tasks_app.databases.dialect import Dialect, Query, Rows, assignments, insert_statement, placeholders
+from tasks_app.databases.dialect import Dialect, Preparable, Query, Rows, assignments, insert_statement, placeholders
 from tasks_app.databases.postgresql import schema_indexes
 
 
@@ -22,6 +22,9 @@ class PostgreSQLDialect(Dialect):
 
     def for_update(self, *, skip_locked: bool = False) -> str:
         return " FOR UPDATE SKIP LOCKED" if skip_locked else " FOR UPDATE"
+
+    def lock_for_writes_or_fail(self, table: str) -> str:
+        return f"LOCK TABLE {table} IN ROW EXCLUSIVE MODE NOWAIT"
 
     def insert_ignore(self, insert: Query) -> Query:
         sql, params = insert
@@ -41,7 +44,8 @@ class PostgreSQLDialect(Dialect):
             return list(writes)
         *others, last = (sql for sql, _ in writes)
         clauses = ", ".join(f"write_{number} AS ({sql})" for number, sql in enumerate(others))
-        return [(f"WITH {clauses} {last}", [value for _, params in writes for value in params])]
+        kind = Preparable if all(isinstance(sql, Preparable) for sql, _ in writes) else str
+        return [(kind(f"WITH {clauses} {last}"), [value for _, params in writes for value in params])]
 
     def force_index(self, name: str) -> str:
         return schema_indexes.hint(name)
@@ -90,8 +94,9 @@ class PostgreSQLDialect(Dialect):
         # The locks are sorted, so that overlapping batches cannot deadlock. Each is named by two numbers, because
         # PostgreSQL keeps such advisory locks apart from those that are named by one.
         pairs = sorted({struct.unpack_from(">ii", hashlib.sha256(key.encode()).digest()) for key in keys})
-        rows = ", ".join(f"({high}, {low})" for high, low in pairs)
-        return [(f"SELECT pg_advisory_xact_lock(high, low) FROM (VALUES {rows}) AS pairs (high, low)", ())]
+        rows = ", ".join(["(%s, %s)"] * len(pairs))
+        sql = f"SELECT pg_advisory_xact_lock(high::int, low::int) FROM (VALUES {rows}) AS pairs (high, low)"
+        return [(Preparable(sql), [number for pair in pairs for number in pair])]
 
     def with_current_subqueries(self, locking_read: Query) -> list[Query]:
         # After a lock wait, PostgreSQL reads only the locked row again, so subqueries may have missed a commit. The

@@ -35,6 +35,11 @@ DURABLE_COMMIT: Final = (
 # Sorting stays on: to avoid sorting a few rows, the planner would read a whole table in the order of its primary key.
 PLANNER_SETTINGS: Final = {f"enable_{method}": "off" for method in ("seqscan", "bitmapscan", "hashjoin", "mergejoin")}
 
+# With "auto", the planner would plan most prepared statements again for each use.
+_OF_DIRECT_CONNECTIONS: Final = {
+    "default_transaction_isolation": "read committed",
+    "plan_cache_mode": "force_generic_plan",
+}
 SMALL_TABLE_PAGES: Final = 8
 
 # Selects the tables that this role owns and that have doubled. `relpages` is the size at the last ANALYZE or VACUUM.
@@ -47,6 +52,7 @@ _DOUBLED_TABLES: Final = """
 
 
 class Settings(NamedTuple):
+    search_path: str = SCHEMA  # With `public`, Django would find the project's `django_migrations`.
     role: str | None = None
     lock_seconds: int = ROW_LOCK_SECONDS
     is_long: bool = False  # lifts the time limits, for commands that read or change whole tables
@@ -55,12 +61,12 @@ class Settings(NamedTuple):
 USUAL: Final = Settings()
 
 
-def session_settings(*, announced_pid: int, server_version: int) -> str:
-    """A statement that applies `USUAL` to the session and returns a row, but only on a direct connection.
+def session_settings(usual: Settings = USUAL, *, announced_pid: int, server_version: int) -> str:
+    """A statement that applies `usual` to the session and returns a row, but only on a direct connection.
 
     `announced_pid` is the process ID that the client was told when it connected. A pooler announces a made-up one.
     """
-    values = _values(USUAL, server_version) | {"default_transaction_isolation": "read committed"}
+    values = _values(usual, server_version) | _OF_DIRECT_CONNECTIONS
     return f"SELECT {_set_configs(values, is_local=False)} WHERE pg_backend_pid() = {announced_pid}"
 
 
@@ -73,10 +79,10 @@ def local_settings(settings: Settings, of_session: Settings | None, server_versi
 
 
 def _values(settings: Settings, server_version: int) -> dict[str, str]:
-    role, lock_seconds, is_long = settings
+    search_path, role, lock_seconds, is_long = settings
     client_silence = "0" if is_long else f"{NEXT_STATEMENT_SECONDS}s"  # "0" turns a timeout off.
     values = {
-        "search_path": SCHEMA,  # With `public`, Django would find the project's `django_migrations`.
+        "search_path": search_path,
         "timezone": "UTC",
         "jit": "off",
         "client_min_messages": "warning",  # Only a warning tells that a commit was not replicated.

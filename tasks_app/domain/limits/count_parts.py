@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from django.db.models import Exists, OuterRef, Q, QuerySet
 from django.db.models.expressions import RawSQL
 
-from tasks_app.databases.dialect import Query, placeholders
+from tasks_app.databases.dialect import Preparable, Query, placeholders
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import Application, CountPart, Node, NodeState, Queue
@@ -68,7 +68,7 @@ def add_statement(part: Part, unfinished: int, running: int) -> Query:
         "UPDATE orbit_count_part SET unfinished = unfinished + %s, running = running + %s"
         " WHERE queue_id = %s AND writer = %s"
     )
-    return sql, [unfinished, running, part.queue_id, part.writer]
+    return Preparable(sql), [unfinished, running, part.queue_id, part.writer]
 
 
 def eligible_queues(tx: Tx) -> QuerySet[Queue]:

@@ -11,7 +11,7 @@ from collections.abc import Collection, Sequence
 from typing import Any, Final, NamedTuple
 
 from tasks_app.databases import dialect
-from tasks_app.databases.dialect import Query
+from tasks_app.databases.dialect import Preparable, Query
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.limits import key_gates
 from tasks_app.domain.limits.quotas import StartBudget
@@ -54,7 +54,7 @@ class QueueLimits(NamedTuple):
 
 def of_queues_query(tx: Tx, namespace_id: str, queue_ids: Collection[str]) -> Query:
     where = f"q.queue_id IN ({dialect.placeholders(queue_ids)}) AND q.namespace_id = %s"
-    return f"SELECT {_columns(tx)} FROM orbit_queue q {_JOINS} WHERE {where}", [*queue_ids, namespace_id]
+    return Preparable(f"SELECT {_columns(tx)} FROM orbit_queue q {_JOINS} WHERE {where}"), [*queue_ids, namespace_id]
 
 
 def of_tasks_query(tx: Tx, task_ids: Sequence[str]) -> Query:
@@ -63,7 +63,7 @@ def of_tasks_query(tx: Tx, task_ids: Sequence[str]) -> Query:
         f" WHERE task_id IN ({dialect.placeholders(task_ids)})"
     )
     join = f"{tx.dialect.ordered_join} orbit_queue q ON q.queue_id = t.queue_id"
-    return f"SELECT {_columns(tx)} FROM ({queues}) t {join} {_JOINS}", task_ids
+    return Preparable(f"SELECT {_columns(tx)} FROM ({queues}) t {join} {_JOINS}"), task_ids
 
 
 def by_queue(tx: Tx, rows: Sequence[Sequence[Any]]) -> dict[str, QueueLimits]:

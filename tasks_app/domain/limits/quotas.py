@@ -16,7 +16,7 @@ from functools import partial
 from types import MappingProxyType
 from typing import Any, NamedTuple, Self
 
-from tasks_app.databases.dialect import Query, placeholders
+from tasks_app.databases.dialect import Preparable, Query, placeholders
 from tasks_app.databases.transactions import Restart, Tx
 from tasks_app.domain.limits import count_parts
 from tasks_app.domain.limits.count_parts import Counts, Part
@@ -146,7 +146,7 @@ def _row_statement(kind: str, identity: str, change: Counts, *, checks_limits: b
     params.append(identity)
     if checks_limits:
         params += [amount for amount in change if amount > 0]
-    return f"UPDATE orbit_{kind} SET {', '.join(changes)} WHERE {kind}_id = %s{guard}", params
+    return Preparable(f"UPDATE orbit_{kind} SET {', '.join(changes)} WHERE {kind}_id = %s{guard}"), params
 
 
 def _is_refused_by_limit(queue_id: str, change: Counts) -> bool:

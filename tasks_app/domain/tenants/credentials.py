@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 from django.db.models import Exists, OuterRef, QuerySet
 
 from tasks_app import ids
-from tasks_app.databases.dialect import Query, placeholders
+from tasks_app.databases.dialect import Preparable, Query, placeholders
 from tasks_app.databases.transactions import UNAVAILABLE_ERRORS, Tx, reading, run_transaction, transaction_deadline
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
@@ -222,7 +222,7 @@ def reload_principal(tx: Tx, credential_id: str) -> Principal:
 
 
 def principal_query(tx: Tx, credential_id: str) -> Query:
-    return _PRINCIPAL.format(now=tx.now_sql, which="c.credential_id"), [credential_id]
+    return Preparable(_PRINCIPAL.format(now=tx.now_sql, which="c.credential_id")), [credential_id]
 
 
 def _token_query(tx: Tx, token: str) -> Query:
@@ -230,7 +230,7 @@ def _token_query(tx: Tx, token: str) -> Query:
 
 
 def _operator_query(tx: Tx, namespace_id: str) -> Query:
-    return _OPERATOR.format(now=tx.now_sql), [NO_CREDENTIAL, " ".join(Action.values), namespace_id]
+    return Preparable(_OPERATOR.format(now=tx.now_sql)), [NO_CREDENTIAL, " ".join(Action.values), namespace_id]
 
 
 def principal_of(tx: Tx, rows: Sequence[tuple[Any, ...]], queue_ids: Collection[str] | None = None) -> Principal:

@@ -1,7 +1,7 @@
-"""The relay, which carries the rows of a project's outbox to Orbit. Start with `Rounds`.
+"""The relay, which carries the rows of a project's outbox to Orbit. Start with `Rounds`, and then `Cadence`.
 
-The SDK's commands and a server with ORBIT_OUTBOXES both run it. A relay works on one *destination*, which stands for a
-`TASKS` alias.
+The SDK's commands run it, and so does a server that is embedded or has ORBIT_OUTBOXES. A relay works on one
+*destination*, which stands for a `TASKS` alias.
 
 - The commands of one task or schedule share a `reference`, and those of one transaction form a *group*.
 - In each *round*, a relay sends a batch of entries, delivers the due commands, and erases sensitive arguments.

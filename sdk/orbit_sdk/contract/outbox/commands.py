@@ -17,6 +17,7 @@ later page cancels it. So Orbit may *defer* such cancels, which are sent again a
 """
 
 import json
+import logging
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
@@ -269,13 +270,13 @@ class Commands:
 
     def _refuse(self, command: Command, answer: Answer) -> None:
         """Refuse a command for good. Its `next_attempt_at` then records when."""
-        self._orbit.log.error("Orbit refused the %s: %s: %s", command, answer.code, answer.message)
+        self._orbit.log(logging.ERROR, f"Orbit refused the {command}: {answer.code}: {answer.message}")
         self._update({"state": "REFUSED", "next_attempt_at": self._table.timestamp()}, answer, "id = %s", command.id)
 
     def _postpone(self, command: Command, answer: Answer) -> None:
         """Postpone all pending commands with this one's reference, so that they keep their order."""
         if answer.code == rows.TOO_OLD or command.action == "SCHEDULE":
-            self._orbit.log.warning("The %s has to wait: %s", command, answer.message)
+            self._orbit.log(logging.WARNING, f"The {command} has to wait: {answer.message}")
         changes: dict[str, object] = {"attempts": command.attempts + 1}
         seconds = self._orbit.backoff_seconds(answer, command.attempts + 1)
         if seconds is not None:

@@ -4,7 +4,6 @@ import logging
 import random
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import ClassVar
 
 from .pruning import Release
 from .rows import Answer, Row, Sender, Status, Unsendable
@@ -14,7 +13,6 @@ LONGEST_DELAY_SECONDS = 60.0
 
 
 class Orbit(ABC):
-    log: ClassVar[logging.Logger]
     is_unreachable = False  # A failure to reach Orbit ends the current round.
 
     def deliver(self, sender: Sender, rows: Sequence[Row]) -> list[Answer]:
@@ -57,8 +55,12 @@ class Orbit(ABC):
         """Ask which of these idempotency keys' tasks Orbit no longer keeps."""
 
     @abstractmethod
-    def report_refusal(self, entry_id: int, key: str, answer: Answer) -> None: ...
+    def log(self, level: int, text: str) -> None: ...
 
-    @abstractmethod
+    def report_refusal(self, entry_id: int, key: str, answer: Answer) -> None:
+        self.log(logging.ERROR, f"Orbit refused the outbox entry {entry_id} ({key}): {answer.code}: {answer.message}")
+
     def report_delay(self, answer: Answer) -> None:
         """Warn that entries keep failing."""
+        reason = f"{answer.code}: {answer.message}"
+        self.log(logging.WARNING, f"Outbox entries cannot be sent yet, and will be retried: {reason}")

@@ -177,7 +177,7 @@ class Rounds:
             members["is_followed"] = True
         if entry.is_canceled:
             members["cancel"] = {} if reason is None else {"reason": reason}
-        return Row(members, entry.request)
+        return Row(members, entry.request, entry_id=entry.id)
 
     def _changes(self, entry: Entry, answer: Answer) -> Changes:
         """Return the columns to update in the entry's row, and report a refusal or a long delay."""

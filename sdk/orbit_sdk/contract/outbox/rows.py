@@ -111,6 +111,7 @@ class Row(NamedTuple):
     members: Mapping[str, object]
     request: str | None = None  # becomes the member `task`
     payload: str | None = None
+    entry_id: int | None = None  # of a call
 
     @property
     def size(self) -> int:

@@ -115,21 +115,38 @@ def _update_without_message(database: Any, changes: Mapping[int, Changes], guard
 
 def _update(database: Any, changes: Mapping[int, Changes], guard: str) -> int:
     assignments, values = _assignments(changes)
+    ids = id_list(changes)
+    if len(changes) == 1 or not database.features.has_select_for_update_skip_locked:
+        statement = f"UPDATE {by_index(database, 'PRIMARY')} SET {assignments} WHERE {_listed(database, ids, guard)}"
+    else:
+        statement = update_unlocked(database, assignments, ids=ids, count=len(changes), guard=guard)
+    execute = partial(_count_changed, database)
+    return with_storable_text(execute, statement, *values)
+
+
+def update_unlocked(
+    database: Any, assignments: str, *, ids: str, count: int, guard: str, table: str = ENTRY_TABLE
+) -> str:
+    """Return an update of the `count` entries that the SQL `ids` lists. It skips those that are locked."""
     # With the index on `state`, MySQL would also wait for entries that the project has not committed yet.
-    table = by_index(database, "PRIMARY")
+    table = by_index(database, "PRIMARY", table)
+    rows = f"{table} WHERE {_listed(database, ids, guard)}"
+    unlocked = f"SELECT id AS unlocked_id FROM {rows} LIMIT {count:d} FOR UPDATE SKIP LOCKED"
+    if database.vendor == "mysql":
+        return f"UPDATE ({unlocked}) unlocked STRAIGHT_JOIN {table} ON id = unlocked_id SET {assignments}"
+    return f"UPDATE {table} SET {assignments} WHERE id IN ({unlocked})"
+
+
+def in_order_of_update(database: Any, new_values: list[Any], ids: list[int]) -> list[Any]:
+    """Return the parameters of `update_unlocked`, if its `ids` are placeholders too."""
+    return [*ids, *new_values] if database.vendor == "mysql" else [*new_values, *ids]
+
+
+def _listed(database: Any, ids: str, guard: str) -> str:
     if database.vendor == "postgresql":
         # IS TRUE hides the condition from the planner, which would look for the IDs among all pending entries.
         guard = f"({guard}) IS TRUE"
-    condition = f"id IN ({id_list(changes)}) AND {guard}"
-    unlocked = f"SELECT id AS unlocked_id FROM {table} WHERE {condition} LIMIT {len(changes)} FOR UPDATE SKIP LOCKED"
-    if len(changes) == 1 or not database.features.has_select_for_update_skip_locked:
-        statement = f"UPDATE {table} SET {assignments} WHERE {condition}"
-    elif database.vendor == "mysql":
-        statement = f"UPDATE ({unlocked}) unlocked STRAIGHT_JOIN {table} ON id = unlocked_id SET {assignments}"
-    else:
-        statement = f"UPDATE {table} SET {assignments} WHERE id IN ({unlocked})"
-    execute = partial(_count_changed, database)
-    return with_storable_text(execute, statement, *values)
+    return f"id IN ({ids}) AND {guard}"
 
 
 def _count_changed(database: Any, statement: str, *values: Any) -> int:

@@ -9,6 +9,7 @@ While an old snapshot is open, PostgreSQL keeps the dead rows of sent entries. R
 """
 
 import hashlib
+import logging
 import math
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -21,6 +22,9 @@ from .identity import Identity, read_identity
 from .rows import BODY_BYTES_MAX, ROW_BYTES, Sender
 from .statements import COMMAND_TABLE, ENTRY_TABLE, Changes, id_list
 
+_log = logging.getLogger("orbit_sdk.outbox")
+UNCANCELED = "state = 'PENDING' AND canceled_at IS NULL"  # guards the outcome of sending a call
+BOOKMARK_SECONDS = 1.0  # how often the bookmark is refreshed
 BEFORE_ALL_KEYS = -1  # below the `fairness_hash` of every pending entry
 SMALL_REQUEST_BYTES = BODY_BYTES_MAX // 32  # Only requests up to this size are read with their entries.
 IDENTITY_SECONDS = 60.0  # how long the outbox's identity is cached; a restore can change it
@@ -97,6 +101,7 @@ class OutboxTable:
         self._clock = clock.Clock()
         self._identity: Identity | None = None
         self._identity_expires_at = -math.inf
+        self._refresh_at = 0.0
 
     @property
     def connection(self) -> Any:
@@ -116,11 +121,23 @@ class OutboxTable:
         """Return the database's time, as the project stores it."""
         return clock.as_stored(self.connection, self.now_us())
 
+    def refresh_bookmark(self) -> None:
+        if time.monotonic() < self._refresh_at or self.connection.vendor != "postgresql":
+            return
+        try:
+            self.bookmarks.refresh()
+            self._refresh_at = time.monotonic() + BOOKMARK_SECONDS
+        except Exception as error:  # An administrator can revoke access to the list of sessions.
+            if not isinstance(error.__cause__, self.connection.Database.ProgrammingError):
+                raise
+            _log.warning("Old snapshots will slow the outbox, because they cannot be detected: %s", error)
+            self._refresh_at = math.inf
+
     def may_have_work_within(self, seconds: float) -> bool:
         """A check for idle polling, which PostgreSQL plans much faster than `find_work`."""
         if self.bookmarks.has_old_snapshot:  # The query would read the dead rows.
             return True
-        return bool(self.execute(_ANY_DUE, *[self.destination, self.timestamp(seconds=seconds)] * 3))
+        return bool(self.execute(self.as_frequent(_ANY_DUE), *[self.destination, self.timestamp(seconds=seconds)] * 3))
 
     def find_work(self, limit: int) -> Work:
         """Read the entries that have been due for longest, and whether any commands or erasures are due."""
@@ -128,7 +145,7 @@ class OutboxTable:
         after_bookmark = self._after_bookmark()
         if after_bookmark:  # Only the index `orbit_outbox_due` can begin a read at the bookmark.
             source = f"{ENTRY_TABLE} WHERE {_PENDING_BY_AGE}{after_bookmark} AND next_attempt_at <= %s"
-        return self._work(f"{source} ORDER BY {', '.join(BY_AGE)} LIMIT {limit:d}")
+        return self._work(f"{source} ORDER BY {', '.join(BY_AGE)} LIMIT {limit:d}", is_frequent=not after_bookmark)
 
     def find_backlog(self, order: Order, limit: int) -> Work:
         """Unlike `find_work`, read the first due entries in any `order`, and find out `has_keys`."""
@@ -146,13 +163,17 @@ class OutboxTable:
             key_values=[self.destination, BEFORE_ALL_KEYS] * 2,
         )
 
-    def _work(self, source: str, *, keys_differ: str = "FALSE", key_values: Sequence[object] = ()) -> Work:
+    def _work(
+        self, source: str, *, keys_differ: str = "FALSE", key_values: Sequence[object] = (), is_frequent: bool = False
+    ) -> Work:
         """Read the due entries from `source`, and the flags of `Work` in one extra row that has no ID."""
         now = self.timestamp()
         statement = self._work_statement(source, keys_differ)
         entry_values = [self.destination, now]
         command_values = [self.destination, now, now]
         erasure_values = [self.destination, now]
+        if is_frequent:
+            statement = self.as_frequent(statement)
         rows = self.execute(statement, *entry_values, *command_values, *key_values, *erasure_values)
 
         flag_row = next(row for row in rows if row[0] is None)
@@ -224,12 +245,16 @@ class OutboxTable:
         now = {"updated_at": self.timestamp()}
         calls = {entry_id: new | now for entry_id, new in changes.items() if entry_id not in tombstones}
         canceled = {entry_id: new | now for entry_id, new in changes.items() if entry_id in tombstones}
-        statements.update_where(self.connection, calls, "state = 'PENDING' AND canceled_at IS NULL")
+        statements.update_where(self.connection, calls, UNCANCELED)
         statements.update_where(self.connection, canceled, "state = 'PENDING'")
 
     def delete(self, ids: Sequence[int]) -> int:
         statements.delete_tags_and_places(self.connection, ids)
         return statements.delete(self.connection, ids)
+
+    def as_frequent(self, statement: str) -> str:
+        """Mark a statement that every round runs. A server prepares it."""
+        return statement
 
     def execute(self, statement: str, *values: Any) -> list[Any]:
         with self.connection.cursor() as cursor:

@@ -13,7 +13,7 @@ import time
 from contextlib import suppress
 
 IS_SUPPORTED = sys.platform == "linux"
-# A relay without a backlog lets this much time pass between two rounds, so that a stream of entries forms batches.
+# The time between two rounds while nothing announces a stream's entries, or while they could not start anyway.
 BATCHING_SECONDS = 0.02
 STOP_CHECK_SECONDS = 0.1
 DATAGRAMS_PER_WAKE_UP = 1024  # the most that `clear` discards; more than a socket queues by default

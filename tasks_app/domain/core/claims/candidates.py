@@ -19,7 +19,7 @@ from tasks_app.domain.core.ledger.transitions import Ledger
 from tasks_app.domain.fairness import key_candidates
 from tasks_app.domain.limits import queue_limits
 from tasks_app.domain.limits.queue_limits import HAS_FREE_PERMIT_SQL, QueueLimits
-from tasks_app.states import Lane
+from tasks_app.states import Lane, TaskState
 
 _READ_AHEAD_TASKS = 32
 _CLAIMABLE_LANES = (Lane.OPEN, Lane.KEYED)
@@ -121,6 +121,19 @@ def read(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried: Colle
         untried = [candidate for candidate in ready_index.candidates_of(rows) if candidate.task_id not in tried]
         candidates += _first_of_each_queue(untried, capacity)
     return sorted(candidates)
+
+
+def unwritten(ledger: Ledger, request: ClaimRequest, capacity: Capacity) -> list[Candidate]:
+    """Returns the transaction's new tasks that the claim could take, which the index does not have yet."""
+    handler_refs = set(request.claimant.handler_refs) - capacity.paused_handlers
+    return [
+        Candidate(task.tier, task.dispatch_at, task.available_at, task.task_id, task.queue_id)
+        for task, _ in ledger.unwritten.values()
+        if task.state is TaskState.READY
+        and task.lane == Lane.OPEN
+        and task.handler_ref in handler_refs
+        and capacity.is_open(task.queue_id)
+    ]
 
 
 def read_ahead(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried: Collection[str]) -> list[Candidate]:

@@ -80,6 +80,7 @@ def _claim_in(
         return ClaimOutcome(offers=(), reason=capacity.reason or EmptyReason.NO_WORK, retry_at=capacity.retry_at)
 
     selection = Selection(ledger, request, grants, capacity, seeks, wait_for_resource_keys=wait_for_resource_keys)
+    candidates = selection.with_unwritten(candidates)
     selection.limit_to_share(candidates)
     for round_number in range(_ROUNDS_MAX):
         # Once its time is up, a claim stops if it has an offer. Without one, it gets two rounds, however slow.
@@ -176,6 +177,13 @@ class Selection:
         self._tried: set[str] = set()
         self._left_to_others = False
 
+    def with_unwritten(self, candidates: list[Candidate]) -> list[Candidate]:
+        return sorted([*candidates, *self._unwritten()]) if self._ledger.unwritten else candidates
+
+    def _unwritten(self) -> list[Candidate]:
+        candidates = claim_candidates.unwritten(self._ledger, self._request, self._capacity)
+        return [candidate for candidate in candidates if candidate.task_id not in self._tried]
+
     def limit_to_share(self, candidates: Sequence[Candidate]) -> None:
         """Limits the claim to the number that the callback `request.share` returns, so that no other worker stays idle.
 
@@ -185,7 +193,7 @@ class Selection:
         within_reach = candidates[: min(capacity.remaining, sum(capacity.by_queue.values()))]
         if self._request.share is None or not within_reach or index_bookmarks.current() is not None:
             return
-        share = self._request.share(self._ledger.tx, within_reach)
+        share = self._request.share(self._ledger.tx, within_reach, len(self._unwritten()))
         if share < len(within_reach):
             capacity.remaining = share
             self._left_to_others = True
@@ -208,7 +216,8 @@ class Selection:
 
     def read_again(self) -> list[Candidate]:
         candidates = claim_candidates.read(self._ledger, self._seeks, self._capacity, self._tried)
-        return [candidate for candidate in candidates if candidate.task_id not in self._capacity.contention.passed]
+        passed = self._capacity.contention.passed
+        return self.with_unwritten([candidate for candidate in candidates if candidate.task_id not in passed])
 
     def take(self, candidates: Sequence[Candidate]) -> Taken:
         """Runs one round: chooses among the candidates, locks them, and adds those that it can assign to `offers`."""
@@ -265,7 +274,7 @@ class Selection:
         return locked
 
     def _lock(self, lines: Sequence[lookahead.Line]) -> LockedCandidates:
-        return reservation.lock_tasks(self._ledger.tx, self._request, lines, self._grants)
+        return reservation.lock_tasks(self._ledger, self._request, lines, self._grants)
 
     def _assign(self, locked: LockedCandidates) -> list[Offer]:
         return reservation.assign_tasks(

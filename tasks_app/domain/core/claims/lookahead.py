@@ -4,7 +4,8 @@ The number of spares follows the contention that this process has met, so a serv
 """
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
+from itertools import takewhile
 from typing import NamedTuple
 
 from tasks_app.domain.core.claims.capacity import Capacity
@@ -19,6 +20,12 @@ _spares: dict[str, int] = {}  # by the lowest of a claim's queue ids; a wrong nu
 class Line(NamedTuple):
     candidates: Sequence[Candidate]
     wanted: int
+
+    def without(self, task_ids: Container[str]) -> Line:
+        """Leaves out these tasks. The spares end at the first of them, so that no later one overtakes it."""
+        chosen = [candidate for candidate in self.candidates[: self.wanted] if candidate.task_id not in task_ids]
+        spares = takewhile(lambda candidate: candidate.task_id not in task_ids, self.candidates[self.wanted :])
+        return Line([*chosen, *spares], len(chosen))
 
 
 def spares_for(request: ClaimRequest) -> int:

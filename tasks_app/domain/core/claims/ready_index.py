@@ -15,7 +15,7 @@ from collections.abc import Collection, Generator, Sequence
 from itertools import chain, islice, product
 from typing import Any, NamedTuple, TypeVar
 
-from tasks_app.databases.dialect import Query, placeholders
+from tasks_app.databases.dialect import Preparable, Query, placeholders
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.core.claims import index_bookmarks
 from tasks_app.domain.core.claims.values import Candidate, ClaimRequest
@@ -71,7 +71,7 @@ def _seeks_by_jumping(tx: Tx, request: ClaimRequest) -> Query:
         f" AND handler_ref BETWEEN s.ref + 1 AND {highest} ORDER BY handler_ref LIMIT 1)"
         f" FROM s WHERE ref < {highest}) SELECT * FROM s) seeks WHERE ref >= {lowest}"
     )
-    return sql, list(request.queue_ids)
+    return Preparable(sql), list(request.queue_ids)
 
 
 def _seeks_by_probing(tx: Tx, request: ClaimRequest) -> Query:
@@ -138,9 +138,8 @@ def rows_query(
         params += values
     if not selects:
         return "SELECT 1 WHERE FALSE", params
-    if len(selects) == 1:
-        return selects[0], params
-    return tx.dialect.union_all(selects), params
+    sql = selects[0] if len(selects) == 1 else tx.dialect.union_all(selects)
+    return (Preparable(sql) if bookmarks is None and not keyless else sql), params
 
 
 def _starts_by_queue(

@@ -2,8 +2,8 @@
 
 If the request has a `starter`, the claim also starts the tasks where it can, which saves the worker a round trip.
 If the offer is then lost, a task that is safe to repeat is retried, but any other becomes UNKNOWN without having run.
-An unsafe start takes that risk to keep slots busy in a backlog of short tasks, so `request.unsafe_starts` limits their
-number (docs/internals/decisions/dispatch.md).
+For a free slot of a worker that has just been heard, that risk is the same as after its own `start`. Other unsafe
+starts keep slots busy in a backlog of short tasks, and their number is limited (docs/internals/decisions/dispatch.md).
 """
 
 from collections.abc import Sequence
@@ -19,6 +19,7 @@ from tasks_app.domain.core.claims.capacity import Capacity
 from tasks_app.domain.core.claims.crash_isolation import CrashIsolation, can_survive_loss
 from tasks_app.domain.core.claims.lookahead import Line
 from tasks_app.domain.core.claims.values import ClaimRequest, Offer
+from tasks_app.domain.core.ledger.statements import UnwrittenTask
 from tasks_app.domain.core.ledger.transitions import Ledger
 from tasks_app.domain.core.records import late_attempts
 from tasks_app.domain.core.records.rows import TASK_COLUMNS, TaskRow, from_columns
@@ -36,8 +37,21 @@ class LockedCandidates(NamedTuple):
     passed: list[str]
 
 
-def lock_tasks(tx: Tx, request: ClaimRequest, lines: Sequence[Line], grants: Grants) -> LockedCandidates:
+def lock_tasks(ledger: Ledger, request: ClaimRequest, lines: Sequence[Line], grants: Grants) -> LockedCandidates:
     """Locks the first tasks of each line that are still claimable, skipping those that others have locked."""
+    unwritten = ledger.unwritten
+    chosen = [candidate.task_id for line in lines for candidate in line.candidates[: line.wanted]]
+    new_offers = [_offer_of_new(unwritten[task_id]) for task_id in chosen if task_id in unwritten]
+    stored_lines = [line.without(unwritten) for line in lines]
+    locked = _lock_stored(ledger.tx, request, [line for line in stored_lines if line.wanted], grants)
+    if new_offers:
+        places = {task_id: place for place, task_id in enumerate(chosen)}
+        locked.unassigned.extend(new_offers)
+        locked.unassigned.sort(key=lambda offer: places.get(offer.task.task_id, len(places)))
+    return locked
+
+
+def _lock_stored(tx: Tx, request: ClaimRequest, lines: Sequence[Line], grants: Grants) -> LockedCandidates:
     # The first column is the database's time. SQLite has no expression for it, and gets a 0.
     columns = (
         f"{tx.dialect.now_us_sql or 0}, {TASK_COLUMNS}, payload, payload_version,"
@@ -85,6 +99,11 @@ def _offer_from(row: Sequence[Any]) -> Offer:
     return Offer(task, payload, payload_version, resource_key, traceparent, parent_queue_id)
 
 
+def _offer_of_new(new: UnwrittenTask) -> Offer:
+    """A task that is claimed unwritten has no resource key and no parent."""
+    return Offer(new.task, new.columns["payload"], new.columns["payload_version"], None, new.columns["traceparent"])
+
+
 def assign_tasks(
     ledger: Ledger,
     request: ClaimRequest,
@@ -116,10 +135,10 @@ def assign_tasks(
         if task.resource_ref is not None and not permits.acquire(task.resource_ref, task.task_id):
             continue
         may_start = _may_start(task, request, locked.consumer, capacity)
-        if may_start and task.retry_mode != RetryMode.SAFE:
-            # The connection counts such offers, even reserved ones, and shrinks its reserve if they are the majority.
-            offer = replace(offer, suits_unsafe_start=True)
-            may_start = request.unsafe_starts is not None and request.unsafe_starts.admit(task)
+        if may_start and task.retry_mode == RetryMode.SAFE:
+            may_start = _may_start_safe_task(task, request, capacity)
+        elif may_start:
+            offer, may_start = _as_unsafe_start(offer, request, capacity)
         _assign(ledger, task, request.claimant.session_id, request.starter if may_start else None)
         capacity.subtract(task)
         isolation.note_assigned(task)
@@ -136,20 +155,39 @@ def _waiting_for_other_runs(ledger: Ledger, offers: Sequence[Offer]) -> set[str]
 
 
 def _may_start(task: TaskRow, request: ClaimRequest, consumer: Principal | None, capacity: Capacity) -> bool:
-    """Whether the claim may start the task, instead of only reserving it."""
+    """Whether the claim could record the task's start, whatever the risk that its offer is lost."""
     if request.starter is None or consumer is None or not consumer.in_scope(task.queue_id):
         return False
     if request.starter.reconciles(task.handler_ref):
         return False  # A lost offer would make it UNKNOWN even if it is SAFE, and unsafe starts exclude it too.
-    if capacity.limits.has_start_rate or task.steps:
-        return False  # Only a separate `start` counts against rate limits and sends recorded steps.
-    if task.retry_mode != RetryMode.SAFE:
-        is_allowed = request.unsafe_starts is not None and _suits_unsafe_start(task, request.starter)
-        return is_allowed and _may_wait_as_running(task, capacity)
-    if request.starts_ahead:
-        # The task may wait for a slot in the worker's reserve. If the worker is lost meanwhile, the attempt counts.
-        return can_survive_loss(task) and _may_wait_as_running(task, capacity)
-    return True
+    # Only a separate `start` counts against rate limits and sends recorded steps.
+    return not capacity.limits.has_start_rate and not task.steps
+
+
+def _may_start_safe_task(task: TaskRow, request: ClaimRequest, capacity: Capacity) -> bool:
+    if not request.starts_ahead or _would_run_at_once(request, capacity):
+        return True
+    # The task may wait for a slot in the worker's reserve. If the worker is lost meanwhile, the attempt counts.
+    return can_survive_loss(task) and _may_wait_as_running(task, capacity)
+
+
+def _as_unsafe_start(offer: Offer, request: ClaimRequest, capacity: Capacity) -> tuple[Offer, bool]:
+    """Returns the offer, and whether the claim may start its task, which is not safe to repeat."""
+    task, starts, starter = offer.task, request.unsafe_starts, request.starter
+    if starts is None or starter is None:
+        return offer, False
+    if _would_run_at_once(request, capacity):
+        starts.tasks.append(task)
+        return replace(offer, suits_unsafe_start=True), True
+    if starts.may_withhold and _suits_unsafe_start(task, starter) and _may_wait_as_running(task, capacity):
+        # The connection counts such offers, even reserved ones, and shrinks its reserve if they are the majority.
+        return replace(offer, suits_unsafe_start=True), starts.admit(task)
+    return offer, False
+
+
+def _would_run_at_once(request: ClaimRequest, capacity: Capacity) -> bool:
+    has_free_slot = capacity.fairness.free_slots > 0
+    return has_free_slot and request.unsafe_starts is not None and request.unsafe_starts.is_alive()
 
 
 def _may_wait_as_running(task: TaskRow, capacity: Capacity) -> bool:

@@ -36,8 +36,9 @@ class Candidate(NamedTuple):
 
 # Chooses the tasks of a claim, given the candidates, the limit, the weights by queue, and the limit for urgent tasks.
 Allocate = Callable[[Sequence[Candidate], int, Mapping[str, int], int], list[Candidate]]
-# Takes the candidates that a claim has room for, and returns how many it may take. The rest are left to other workers.
-Share = Callable[[Tx, Sequence[Candidate]], int]
+# Takes the candidates that a claim has room for, and the number of claimable tasks that are unwritten. Returns how many
+# the claim may take. The rest are left to other workers.
+Share = Callable[[Tx, Sequence[Candidate], int], int]
 
 
 def in_order(
@@ -54,20 +55,27 @@ def cap_urgent(candidates: Sequence[Candidate], urgent_limit: int) -> list[Candi
 
 @dataclass(frozen=True, slots=True)
 class UnsafeStarts:
-    """Lets one claim make up to `limit` unsafe starts.
+    """Lets one claim make unsafe starts: for free slots once the worker `is_alive`, and otherwise up to `limit`.
+
+    `is_alive` says whether the worker has been heard for this claim. It never waits.
 
     `tasks` collects every admitted task, even if its transaction is rolled back or its COMMIT gets no reply. Such a
     task may be RUNNING although no worker gets it, and would become UNKNOWN when its lease expires. So the caller must
     release each one that the claim has not offered.
     """
 
-    limit: int
+    limit: int | None  # None if the worker is in no backlog, and so none may be withheld
+    is_alive: Callable[[], bool] = lambda: False
     tasks: list[TaskRow] = field(default_factory=list)
+
+    @property
+    def may_withhold(self) -> bool:
+        return self.limit is not None
 
     def admit(self, task: TaskRow) -> bool:
         # A retried transaction repeats its tasks.
         task_ids = {task.task_id, *(admitted.task_id for admitted in self.tasks)}
-        if len(task_ids) > self.limit:
+        if len(task_ids) > (self.limit or 0):
             return False
         self.tasks.append(task)
         return True

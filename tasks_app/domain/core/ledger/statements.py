@@ -1,13 +1,14 @@
-"""Builds the UPDATE statements with which the ledger writes the tasks and attempts of a transaction."""
+"""Builds the statements with which the ledger writes the tasks and attempts of a transaction."""
 
 from collections import defaultdict
-from collections.abc import Mapping
-from typing import Any, NamedTuple
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple, Self
 
 from tasks_app.databases import dialect
-from tasks_app.databases.dialect import Query
+from tasks_app.databases.dialect import Preparable, Query
 from tasks_app.databases.transactions import Tx
-from tasks_app.states import AttemptState, TaskState
+from tasks_app.domain.core.records.rows import TASK_FIELDS, TaskRow, from_columns
+from tasks_app.states import AttemptState, Steps, TaskState
 
 
 class TaskUpdate(NamedTuple):
@@ -16,6 +17,23 @@ class TaskUpdate(NamedTuple):
     state: TaskState
     fencing_token: int
     columns: dict[str, Any]
+
+
+class UnwrittenTask(NamedTuple):
+    task: TaskRow
+    columns: dict[str, Any]
+
+    @classmethod
+    def of(cls, columns: dict[str, Any]) -> Self:
+        stored = {"steps": Steps.NONE.value, **columns}
+        return cls(from_columns([stored.get(name) for name in TASK_FIELDS]), columns)
+
+
+def insert_tasks(tasks: Sequence[UnwrittenTask]) -> Query:
+    # Most columns are NULL in every row, and are left out.
+    names = dict.fromkeys(name for _, columns in tasks for name, value in columns.items() if value is not None)
+    rows = [[columns.get(name) for name in names] for _, columns in tasks]
+    return dialect.insert_statement("orbit_task", list(names), rows)
 
 
 def update_tasks(tx: Tx, updates: Mapping[str, TaskUpdate]) -> Query:
@@ -43,7 +61,7 @@ def update_tasks(tx: Tx, updates: Mapping[str, TaskUpdate]) -> Query:
         f"UPDATE orbit_task{tx.dialect.force_primary_key()} SET {changes}"
         f" WHERE task_id IN ({dialect.placeholders(task_ids)}) AND state = {state} AND fencing_token = {token}"
     )
-    return sql, [*change_params, *task_ids, *state_params, *token_params]
+    return Preparable(sql), [*change_params, *task_ids, *state_params, *token_params]
 
 
 def _value_by_state(name: str, by_state: Mapping[TaskState, Mapping[str, dict[str, Any]]]) -> Query:
@@ -66,4 +84,4 @@ def update_attempts(tx: Tx, rows: Mapping[str, dict[str, Any]]) -> Query:
     attempt_ids = sorted(rows)
     columns = [rows[attempt_id] for attempt_id in attempt_ids]
     sql, params = tx.dialect.update_by_id("orbit_attempt", "attempt_id", attempt_ids, columns)
-    return f"{sql} AND state = %s", [*params, AttemptState.RUNNING.value]
+    return Preparable(f"{sql} AND state = %s"), [*params, AttemptState.RUNNING.value]

@@ -1,7 +1,7 @@
 """Changes the state of a task. No other module does.
 
-`move` changes a task's state, `note` changes only other columns, and `also` adds any statement. A flush writes them in
-the documented lock order:
+`add` creates tasks, `move` changes a task's state, `note` changes only other columns, and `also` adds any statement. A
+flush writes them in the documented lock order:
 
     tasks (locked by the operation) -> sequences -> [inserts] -> resource keys -> queues -> count parts -> applications
 
@@ -11,12 +11,14 @@ the lock on their queue's row.
 The ledger also sets each task's `Lane`. A READY task is in OPEN unless it has yielded or has a resource key. A
 SCHEDULED task is in BACK_OFF if it waits for a retry or has snoozed. All other tasks are in the default lane, OPEN.
 
+A new task is *unwritten* until the next flush, which inserts it with the changes that it has had by then.
+
 A transaction can `flush` more than once, for example so that its claim sees the tasks that it has just requeued.
 """
 
 import json
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -29,7 +31,13 @@ from tasks_app.databases.transactions import Tx
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.core.ledger import watches
-from tasks_app.domain.core.ledger.statements import TaskUpdate, update_attempts, update_tasks
+from tasks_app.domain.core.ledger.statements import (
+    TaskUpdate,
+    UnwrittenTask,
+    insert_tasks,
+    update_attempts,
+    update_tasks,
+)
 from tasks_app.domain.core.records import inquiry_rows, stopped, tags
 from tasks_app.domain.core.records.rows import TaskRow
 from tasks_app.domain.fairness.ledger_keys import LedgerKeys
@@ -71,22 +79,26 @@ class _CountedEvent(NamedTuple):
 
 
 class Ledger:
-    def __init__(self, tx: Tx, *, checks_limits: bool = True) -> None:
+    def __init__(self, tx: Tx) -> None:
         self.tx = tx
         self.retry_priorities: dict[str, str | None] = {}  # by queue; a cache for finishing attempts
-        self._checks_limits = checks_limits  # False for submissions that ignore the quotas
+        self.checks_limits = True  # False for submissions that ignore the quotas
         self.counters = Counters()
         self._freed: Counter[_Permit] = Counter()  # how many were freed, less those that were taken
         self.keys = LedgerKeys()
         self.holds = Holds()  # the pauses that snoozing tasks ask for, which have nothing to do with the lane HELD
+        self._added: list[TaskRow] = []
         self._reset()
 
     def _reset(self) -> None:
         """Empties the collections that each flush writes. Those in `__init__` wait for the last flush."""
+        self.unwritten: dict[str, UnwrittenTask] = {}
+        self._related_inserts: list[Query] = []  # the other rows of the unwritten tasks
         self._updates: dict[str, TaskUpdate] = {}
         # The changes of attempts, by column names and then by ID. Those with the same columns share one statement.
         self._attempts: dict[tuple[str, ...], dict[str, dict[str, Any]]] = defaultdict(dict)
         self._statements: list[Query] = []
+        self._on_counts: dict[int, Callable[[int], None]] = {}  # by position in `_statements`
         self._audit_entries: list[Sequence[Any]] = []
         self._events: list[EventRow] = []
         self._begun: dict[str | None, Sequence[Any]] = {}  # the rows of new attempts, by ID
@@ -157,12 +169,19 @@ class Ledger:
         """Changes other columns of a locked task, or records an event, and keeps the task's state."""
         self._write(task, dict(changes or {}), event, data)
 
-    def add(self, task: TaskRow) -> None:
-        """Counts a task that this transaction inserts. `flush` checks the quotas and assigns its lane."""
-        self.counters.add(task.queue_id, task.application_id, unfinished=1, running=0)
-        self.keys.note_added(task)
-        if task.state is TaskState.READY:
-            self._note_waiting_for_resource_key(task)
+    def add(self, tasks: Sequence[dict[str, Any]], related_inserts: Sequence[Query]) -> dict[str, TaskRow]:
+        """Creates tasks from their columns, and returns them by ID. `flush` checks the quotas and assigns the lanes."""
+        self._related_inserts += related_inserts
+        added = {new.task.task_id: new for new in map(UnwrittenTask.of, tasks)}
+        self.unwritten |= added
+        for task, _ in added.values():
+            self._added.append(task)
+            self._events.append(_accepted_event(task))
+            self.counters.add(task.queue_id, task.application_id, unfinished=1, running=0)
+            self.keys.note_added(task)
+            if task.state is TaskState.READY:
+                self._note_waiting_for_resource_key(task)
+        return {task_id: new.task for task_id, new in added.items()}
 
     def postpone(self, task: TaskRow, *, until: int) -> None:
         """Hides a READY task from claims, as after a yield. A sweep calls `requeue_yielded` at `until`."""
@@ -188,7 +207,10 @@ class Ledger:
         """Keeps a task that has just been canceled from counting as a stopped workflow."""
         self._canceled_workflows.discard(task.task_id)
 
-    def also(self, sql: str, params: Sequence[Any]) -> None:
+    def also(self, sql: str, params: Sequence[Any], *, on_count: Callable[[int], None] | None = None) -> None:
+        """Adds a statement to the next flush. `on_count` then gets the number of rows that it has matched."""
+        if on_count is not None:
+            self._on_counts[len(self._statements)] = on_count
         self._statements.append((sql, params))
 
     def write_audit(self, actor: Actor, action: str, row: TaskRow, *, revision: int | None = None, **more: Any) -> None:
@@ -245,17 +267,44 @@ class Ledger:
         if self._audit_entries:
             self.also(*insert_statement("orbit_audit_entry", AUDIT_COLUMNS, self._audit_entries))
         update = [update_tasks(self.tx, self._updates)] if self._updates else []
-        self._run([*update, *self._statements, *self._history_writes()], is_last=is_last)
+        first = [*update, *self._take_inserts()]
+        row_counts = self._run([*first, *self._statements, *self._history_writes()], is_last=is_last)
+        for position, on_count in self._on_counts.items():
+            on_count(row_counts[len(first) + position])
         self.keys.note_tasks_written()  # From now on, a count of the task rows includes these changes.
         if is_last:
+            self._hint_added_tasks()
             # Send no hint for a permit that this transaction took again: the woken claim would find nothing.
             self._hints += [_permit_freed(permit) for permit, count in self._freed.items() if count > 0]
             self._freed.clear()
             self.keys = LedgerKeys()
         self.tx.after_commit(partial(_announce, self._hints, self._ended, self._counted))
-        if self._events:
+        if self._events or self._adds_work():
             self.tx.after_commit(partial(announcer.announce, adds_work=self._adds_work()))
         self._reset()
+
+    def write_new_tasks(self) -> None:
+        """Inserts the unwritten tasks now, and leaves all else to the flush."""
+        self.tx.script(self._take_inserts())
+
+    def _take_inserts(self) -> list[Query]:
+        if not self.unwritten:
+            return []
+        inserts = [*self._related_inserts, insert_tasks(list(self.unwritten.values()))]
+        self.unwritten, self._related_inserts = {}, []
+        return self.tx.dialect.combine_writes(inserts)
+
+    def _hint_added_tasks(self) -> None:
+        """These hints wait for the last flush, because a task that this transaction claims is no work for others."""
+        for task in self._added:
+            if task.state is TaskState.READY:
+                self._hint_work_added(task)
+            elif task.state in LEASED:
+                self._hint_about(task, HintKind.TASK_CHANGED, detail=TaskState.READY.value)
+        scheduled = (task for task in self._added if task.state is TaskState.SCHEDULED)
+        if any(task.available_at < task.created_at + DUE_SOON_US for task in scheduled):
+            self.hint(Hint(HintKind.DUE_SOON))
+        self._added = []
 
     def _advance_sequences(self) -> None:
         """Lets the next task of each changed sequence become its head, which makes it READY if it is due."""
@@ -287,24 +336,25 @@ class Ledger:
         writes_a_row_twice = len(set(attempt_ids)) < len(attempt_ids)
         return writes if writes_a_row_twice else self.tx.dialect.combine_writes(writes)
 
-    def _run(self, writes: list[Query], *, is_last: bool) -> None:
-        """Sends the writes. Resource keys need further round trips: they are locked and read after the tasks move."""
-        if self._resources:
-            self._check_guards(self.tx.script(writes))
+    def _run(self, writes: list[Query], *, is_last: bool) -> list[int]:
+        """Sends the writes, and returns row counts that begin with theirs."""
+        if is_last and not self._resources:
+            return self._run_with_counters(writes)
+        row_counts = self.tx.script(writes)
+        self._check_guards(row_counts)
+        if self._resources:  # They need further round trips, because they are locked and read after the tasks move.
             # Freed permits make waiting tasks claimable, and the fairness keys of those tasks must learn that.
             self.keys.note_opened(self._resources.update_permits(self.tx))
-            writes = []
         if is_last:
-            self._run_with_counters(writes)
-        elif writes:
-            self._check_guards(self.tx.script(writes))
+            self._run_with_counters([])
+        return row_counts
 
-    def _run_with_counters(self, writes: list[Query]) -> None:
+    def _run_with_counters(self, writes: list[Query]) -> list[int]:
         """Sends the last flush's `writes`, and updates the holds, the fairness keys and the counters."""
         if self.holds:
             self.holds.write(self.tx, lock=self.changed_queues)
             self.holds = Holds()
-        counters = self.counters.take_writes(checks_limits=self._checks_limits)
+        counters = self.counters.take_writes(checks_limits=self.checks_limits)
         if self.keys:
             # The fairness keys choose the cheapest safe order for all statements, so they send the others too.
             row_counts = self.keys.write(self.tx, writes, counters)
@@ -314,6 +364,7 @@ class Ledger:
             self._check_guards(row_counts)
         # In both cases, the row counts begin with those of `writes`, and end with those of the counters.
         counters.check(row_counts[len(row_counts) - len(counters.statements) :])
+        return row_counts
 
     def _check_guards(self, row_counts: list[int]) -> None:
         # `flush` puts the guarded update first.
@@ -375,6 +426,9 @@ class Ledger:
 
     def _add_update(self, task: TaskRow, columns: dict[str, Any]) -> None:
         """Merges a task's changes into one update, whose guard covers only the first. Later ones are checked here."""
+        if task.task_id in self.unwritten:
+            self.unwritten[task.task_id].columns.update(columns)
+            return
         update = self._updates.setdefault(task.task_id, TaskUpdate(task.state, task.fencing_token, {}))
         expected_state = update.columns.get("state", update.state)
         expected_token = update.columns.get("fencing_token", update.fencing_token)
@@ -438,6 +492,20 @@ class Ledger:
         """Makes the flush review the lanes of the key's waiting tasks. With `held=0`, no permit changes hands."""
         if task.resource_ref is not None:
             self._resources.note(task.resource_ref, held=0, group=(task.queue_id, task.handler_ref))
+
+
+def _accepted_event(task: TaskRow) -> EventRow:
+    return EventRow(
+        event_id=ids.new_id(task.created_at),
+        namespace_id=task.namespace_id,
+        task_id=task.task_id,
+        queue_id=task.queue_id,
+        type=EventType.ACCEPTED.value,
+        revision=task.revision,
+        state=task.state.value,
+        created_at=task.created_at,
+        data=json.dumps({"priority": task.priority}),
+    )
 
 
 def _columns_of_move(task: TaskRow, to: TaskState, changes: Mapping[str, Any] | None) -> dict[str, Any]:

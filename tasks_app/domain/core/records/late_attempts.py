@@ -148,6 +148,8 @@ def _last_if_lost(task_ids: Collection[str]) -> list[Attempt]:
 
 
 def _last_in(task_ids: Collection[str], states: Sequence[AttemptState]) -> list[Attempt]:
+    if not task_ids:  # Every claim asks, and even building the query takes long.
+        return []
     last = Attempt.objects.filter(number=F("task__attempts"), state__in=states).defer(*_LARGE_COLUMNS)
     batches = batched(task_ids, _TASKS_PER_READ, strict=False)
     return [attempt for batch in batches for attempt in last.filter(task_id__in=batch)]

@@ -15,11 +15,12 @@ from django.conf import settings
 
 from tasks_app.contract.limits import NO_SUCH_TASK
 from tasks_app.databases import dialect
-from tasks_app.databases.dialect import Query
+from tasks_app.databases.dialect import Preparable, Query
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import FailedPrecondition, NotFound, RevisionConflict, first_or_not_found
-from tasks_app.instants import NEVER_AT, US_PER_MS
+from tasks_app.instants import NEVER_AT, US_PER_MS, US_PER_SECOND
+from tasks_app.limits import AGED_STEP_SECONDS
 from tasks_app.models import Task
 from tasks_app.rules.attempt_items import Answer, AttemptRef, Result
 from tasks_app.rules.retries import RetryPolicy, mode_of
@@ -82,6 +83,11 @@ class TaskRow:
     @property
     def may_have_run(self) -> bool:
         return self.restored_at is not None
+
+    @property
+    def dispatch_at(self) -> int:
+        """The value that the database computes for the column of this name."""
+        return self.available_at - (self.priority + self.tier) * AGED_STEP_SECONDS * US_PER_SECOND
 
     @property
     def has_exclusive_key(self) -> bool:
@@ -148,7 +154,8 @@ class TaskRow:
         )
 
 
-TASK_COLUMNS = ", ".join(field.name for field in fields(TaskRow))
+TASK_FIELDS = tuple(field.name for field in fields(TaskRow))
+TASK_COLUMNS = ", ".join(TASK_FIELDS)
 
 
 def from_columns(values: Sequence[object]) -> TaskRow:
@@ -170,7 +177,7 @@ def _lock_query(tx: Tx, task_ids: Collection[str], skip_locked: bool) -> Query:
         f" WHERE task_id IN ({dialect.placeholders(task_ids)}) ORDER BY task_id"
         f"{tx.dialect.for_update(skip_locked=skip_locked)}"
     )
-    return sql, sorted(task_ids)
+    return Preparable(sql), sorted(task_ids)
 
 
 class LockedTasks:
@@ -182,7 +189,9 @@ class LockedTasks:
     """
 
     def __init__(self, tx: Tx, task_ids: Collection[str], *, wait: bool, with_clock: Sequence[Query] = ()) -> None:
-        locked, *self.also_read = tx.queries(_lock_query(tx, task_ids, not wait), *(with_clock or [tx.now_query()]))
+        locks = [_lock_query(tx, task_ids, not wait)] if task_ids else []
+        results = tx.queries(*locks, *(with_clock or [tx.now_query()]))
+        locked, self.also_read = results[0] if locks else [], results[len(locks) :]
         if not with_clock:
             (((now_us,),),) = self.also_read  # one query, with one row and one column
             tx.set_now(now_us)

@@ -5,15 +5,15 @@ which is the same time, or None if they count from its acceptance.
 """
 
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from tasks_app import errors
 from tasks_app.contract.limits import decode_tags, tags_of_child
 from tasks_app.contract.task_fields import stored_options
 from tasks_app.databases import dialect
-from tasks_app.databases.dialect import Query
+from tasks_app.databases.dialect import Preparable, Query
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.cancels.standing_cancels import StandingCancels
 from tasks_app.domain.core.records.rows import TaskRow
@@ -328,7 +328,8 @@ def _build_task(
     )
 
 
-def read_snapshot(tx: Tx, principal: Principal, candidates: Sequence[Candidate]) -> Snapshot:
+def snapshot_reader(tx: Tx, principal: Principal, candidates: Sequence[Candidate]) -> Callable[[], Snapshot]:
+    """Lets the snapshot's first queries share the transaction's next round trip. The result reads the rest."""
     namespace_id = principal.namespace_id
     submissions = [candidate.submission for candidate in candidates]
     # Each kind of request, or operation, has its own idempotency keys. A transaction's submissions are all of one kind.
@@ -347,8 +348,13 @@ def read_snapshot(tx: Tx, principal: Principal, candidates: Sequence[Candidate])
         queries["resource_refs"] = _resource_refs_query(tx, namespace_id, resource_keys)
     # These queries make the read of the records wait for uncommitted requests with the same keys.
     locks = duplicates.lock_queries(tx, namespace_id, operation, keys)
-    results = tx.queries(*locks, *queries.values())
-    rows = dict(zip(queries, results[len(locks) :], strict=True))
+    results = tx.send_ahead(*locks, *queries.values())
+    return lambda: read_snapshot(tx, candidates, dict(zip(queries, results()[len(locks) :], strict=True)), cancels)
+
+
+def read_snapshot(
+    tx: Tx, candidates: Sequence[Candidate], rows: Mapping[str, Sequence[tuple[Any, ...]]], cancels: StandingCancels
+) -> Snapshot:
 
     current = principal_of(tx, rows["credential"])  # This also sets `tx.now_us`.
     records = {record.key: record for record in map(duplicates.Record._make, rows["records"])}
@@ -378,13 +384,13 @@ def read_snapshot(tx: Tx, principal: Principal, candidates: Sequence[Candidate])
 
 def _queues_query(namespace_id: str, queue_ids: Collection[str], cancels: StandingCancels) -> Query:
     has_cancels, params = cancels.exists_sql()
-    return (
+    sql = (
         "SELECT q.queue_id, q.default_priority, q.max_unfinished, q.unfinished, a.max_unfinished, a.unfinished,"
         f" q.deleted_at, {has_cancels}"
         " FROM orbit_queue q JOIN orbit_application a ON a.application_id = q.application_id"
-        f" WHERE q.queue_id IN ({dialect.placeholders(queue_ids)}) AND q.namespace_id = %s",
-        [*params, *queue_ids, namespace_id],
+        f" WHERE q.queue_id IN ({dialect.placeholders(queue_ids)}) AND q.namespace_id = %s"
     )
+    return Preparable(sql), [*params, *queue_ids, namespace_id]
 
 
 def _resource_refs_query(tx: Tx, namespace_id: str, resource_keys: Collection[str]) -> Query:

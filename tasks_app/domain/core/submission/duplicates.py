@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from tasks_app.contract.idempotency_keys import different_options, is_derived, is_generated_key, is_workflow_key
 from tasks_app.databases import dialect
 from tasks_app.databases.columns import RECORD_COLUMNS
-from tasks_app.databases.dialect import Query
+from tasks_app.databases.dialect import Preparable, Query
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.core.submission.old_placeholders import placeholder_of
 from tasks_app.domain.core.submission.values import Receipt, Submission
@@ -128,13 +128,13 @@ def records_query(tx: Tx, namespace_id: str, operation: Operation, keys: Sequenc
     """Returns the locking read of the keys' records. Send `lock_queries` first."""
     # A locking read through any other index would also wait for the locks of unrelated keys.
     index = tx.dialect.force_unique_index("idempotency_key_unique")
-    return (
+    sql = (
         "SELECT idempotency_key, digest, task_id, queue_id, created_at, call_digest"
         f" FROM orbit_idempotency_record{index}"
         f" WHERE namespace_id = %s AND operation = %s AND idempotency_key IN ({dialect.placeholders(keys)})"
-        f"{tx.dialect.for_update()}",
-        [namespace_id, operation.value, *keys],
+        f"{tx.dialect.for_update()}"
     )
+    return Preparable(sql), [namespace_id, operation.value, *keys]
 
 
 def any_committed(tx: Tx, namespace_id: str, submissions: Sequence[Submission]) -> bool:

@@ -1,19 +1,17 @@
-"""Builds and inserts the rows of admitted tasks.
+"""Builds the rows of admitted tasks, and hands them to the ledger.
 
-The inserts share a round trip with the ledger's counter updates, unless a task must change its state on arrival. A
-`Snapshot` is what the transaction has read to decide on its submissions.
+A `Snapshot` is what the transaction has read to decide on its submissions.
 """
 
-import json
 from collections.abc import Mapping, Sequence
-from dataclasses import fields
+from functools import partial
 from operator import attrgetter
 from typing import Any, NamedTuple
 
 from tasks_app import ids
 from tasks_app.contract.limits import encode_tags
 from tasks_app.contract.task_fields import stored_options
-from tasks_app.databases.columns import AUDIT_COLUMNS, EVENT_COLUMNS, EventRow
+from tasks_app.databases.columns import AUDIT_COLUMNS
 from tasks_app.databases.dialect import Query, insert_statement
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain import audit
@@ -21,10 +19,9 @@ from tasks_app.domain.core.ledger import restored
 from tasks_app.domain.core.ledger.transitions import Ledger
 from tasks_app.domain.core.records.origins import child_origin, new_origin
 from tasks_app.domain.core.records.references import reference_of
-from tasks_app.domain.core.records.rows import TaskRow, from_columns
+from tasks_app.domain.core.records.rows import TaskRow
 from tasks_app.domain.core.submission import duplicates
 from tasks_app.domain.core.submission.admission import Snapshot
-from tasks_app.domain.core.submission.immediate_claim import ImmediateClaim
 from tasks_app.domain.core.submission.registry import Refs, require_refs
 from tasks_app.domain.core.submission.values import NewTask
 from tasks_app.domain.queries.reads import TaskView
@@ -33,8 +30,7 @@ from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import Operation
 from tasks_app.observability import tallies
-from tasks_app.runtime.hints import DUE_SOON_US, Hint, HintKind, announcer, publish
-from tasks_app.states import NOT_STARTED, EventType, Lane, Policy, RetryMode, Steps, TaskState
+from tasks_app.states import NOT_STARTED, EventType, Lane, Policy, RetryMode, TaskState
 
 _Row = Sequence[Any]
 
@@ -42,62 +38,26 @@ _Row = Sequence[Any]
 class _Rows(NamedTuple):
     key: str
     record: _Row  # the idempotency record, without its id
-    task: Mapping[str, Any]
-    event: EventRow
+    task: dict[str, Any]
     audit_entry: _Row
 
 
-def write_tasks(tx: Tx, snapshot: Snapshot, new_tasks: Sequence[NewTask], claim: ImmediateClaim | None) -> None:
-    """Inserts the tasks, and cancels the debounced ones that they replace.
-
-    With `claim`, the same transaction may reserve the tasks for a waiting worker.
-    """
-    all_ignore_quotas = all(new.submission.ignores_quotas for new in new_tasks)
-    ledger = Ledger(tx, checks_limits=not all_ignore_quotas)
-    principal = snapshot.principal
-    refs = require_refs(principal.namespace_id, [new.task for new in new_tasks], snapshot.resource_refs)
-    added = _add_tasks(ledger, snapshot, new_tasks, refs)
-    claimed: set[str] = set()
-    if claim is None or any(map(_forbids_immediate_claim, new_tasks)):
-        ledger.flush()
-    else:
-        claimed = claim.flush(ledger, added)
-    tx.after_commit(lambda: _notify(principal, new_tasks, refs, claimed))
-    for submission, task, _ in new_tasks:
-        if submission.after_insert is not None:
-            submission.after_insert(tx, task)
-
-
-def _forbids_immediate_claim(new: NewTask) -> bool:
-    # An `after_insert` hook runs after the flush, and may still change its task. A submission that ignores quotas may
-    # turn off the ledger's checks of limits, which a claim needs.
-    return new.submission.after_insert is not None or new.submission.ignores_quotas
-
-
-def _add_tasks(ledger: Ledger, snapshot: Snapshot, new_tasks: Sequence[NewTask], refs: Refs) -> list[TaskRow]:
+def write_tasks(ledger: Ledger, snapshot: Snapshot, new_tasks: Sequence[NewTask]) -> None:
+    """Adds the tasks to the ledger, and cancels the debounced ones that they replace."""
     tx, principal = ledger.tx, snapshot.principal
+    if all(new.submission.ignores_quotas for new in new_tasks):
+        ledger.checks_limits = False
+    refs = require_refs(principal.namespace_id, [new.task for new in new_tasks], snapshot.resource_refs)
     snapshot.merges.debounce_groups.store(tx)
     # This makes SCHEDULED the tasks that are not first in their sequence, so it must precede `_rows_of`.
     places = sequence_places.assign(tx, principal.namespace_id, new_tasks)
     rows = [_rows_of(tx, snapshot, new, refs) for new in new_tasks]
-    related = _related_inserts(principal, rows, new_tasks)
-    inserts = tx.dialect.combine_writes([*_task_inserts(tx, rows), *related, *places])
-    added = {row.task["task_id"]: _as_stored(row.task) for row in rows}
-    for task in added.values():
-        ledger.add(task)
+    related = [_records_insert(tx, rows), *_related_inserts(principal, rows, new_tasks), *places]
+    added = ledger.add([row.task for row in rows], related)
     if snapshot.merges.debounce_groups.replaced or any(map(_may_move_on_arrival, new_tasks)):
-        tx.script(inserts)  # The ledger can change the state only of tasks that exist.
+        ledger.write_new_tasks()  # Such a move can read the task's row.
         _move_on_arrival(ledger, snapshot, new_tasks, added)
-    else:
-        for statement in inserts:
-            ledger.also(*statement)
-    return list(added.values())
-
-
-def _as_stored(columns: Mapping[str, Any]) -> TaskRow:
-    """Returns the row that reading the inserted task would give."""
-    stored = {"steps": Steps.NONE.value, **columns}
-    return from_columns([stored.get(field.name) for field in fields(TaskRow)])
+    tx.after_commit(partial(_count_accepted, new_tasks, refs))
 
 
 def _may_move_on_arrival(new: NewTask) -> bool:
@@ -125,26 +85,17 @@ def _move_on_arrival(
             ledger.move(row, TaskState.EXPIRED, event=EventType.EXPIRED)
 
 
-def _task_inserts(tx: Tx, rows: Sequence[_Rows]) -> list[Query]:
+def _records_insert(tx: Tx, rows: Sequence[_Rows]) -> Query:
     # Sorted by key, so that transactions that write the same keys wait at the first of them and do not deadlock.
     by_key = sorted(rows, key=attrgetter("key"))
     # The ids rise in the same order, because rows that arrive out of order leave the primary key's pages half empty.
     records = [(ids.new_id(tx.now_us), *row.record) for row in by_key]
-    tasks = [list(row.task.values()) for row in rows]
-    return [
-        insert_statement("orbit_idempotency_record", duplicates.INSERT_COLUMNS, records),
-        insert_statement("orbit_task", tuple(rows[0].task), tasks),
-    ]
+    return insert_statement("orbit_idempotency_record", duplicates.INSERT_COLUMNS, records)
 
 
 def _related_inserts(principal: Principal, rows: Sequence[_Rows], new_tasks: Sequence[NewTask]) -> list[Query]:
     tasks = [new.task for new in new_tasks]
-    events = [row.event for row in rows]
-    entries = [row.audit_entry for row in rows]
-    statements: list[Query] = [
-        insert_statement("orbit_event", EVENT_COLUMNS, events),
-        insert_statement("orbit_audit_entry", AUDIT_COLUMNS, entries),
-    ]
+    statements: list[Query] = [insert_statement("orbit_audit_entry", AUDIT_COLUMNS, [row.audit_entry for row in rows])]
     children = [
         (task.task_id, task.parent_task_id, submission.request.undo or None)
         for submission, task, _ in new_tasks
@@ -166,28 +117,7 @@ def _related_inserts(principal: Principal, rows: Sequence[_Rows], new_tasks: Seq
     return statements
 
 
-def _notify(principal: Principal, new_tasks: Sequence[NewTask], refs: Refs, claimed: set[str]) -> None:
-    """Publishes the hints for the committed tasks, notifies other servers, and counts the tasks for statistics."""
-    hints = []
-    for new in new_tasks:
-        if new.task.state is not TaskState.READY or new.canceled_by is not None or new.has_expired:
-            continue
-        is_claimed = new.task.task_id in claimed
-        hint = Hint(
-            HintKind.TASK_CHANGED if is_claimed else HintKind.WORK_ADDED,
-            namespace_id=principal.namespace_id,
-            queue_id=new.task.queue_id,
-            task_id=new.task.task_id,
-            handler_ref=_handler_ref(new, refs),
-            priority=new.task.priority,
-            detail=TaskState.READY.value if is_claimed else "",
-        )
-        hints.append(hint)
-    scheduled = (task for _, task, _ in new_tasks if task.state is TaskState.SCHEDULED)
-    if any(task.available_at < task.created_at + DUE_SOON_US for task in scheduled):
-        hints.append(Hint(HintKind.DUE_SOON))
-    publish(*hints)
-    announcer.announce(adds_work=any(hint.kind is HintKind.WORK_ADDED for hint in hints))
+def _count_accepted(new_tasks: Sequence[NewTask], refs: Refs) -> None:
     for _, task, _ in new_tasks:
         # A replay that inherits steps overrides `handler_ref`. Statistics ignore that, and use the task's handler.
         tallies.count(EventType.ACCEPTED, task.queue_id, refs.handlers[task.handler, task.handler_version])
@@ -202,22 +132,10 @@ def _rows_of(tx: Tx, snapshot: Snapshot, new: NewTask, refs: Refs) -> _Rows:
     actor, reason = submission.actor or principal.actor, submission.reason
     call_digest = duplicates.call_digest_of(submission, principal.policy)
     record = (operation, submission.key, submission.digest, task.task_id, task.queue_id, now, call_digest)
-    event = EventRow(
-        event_id=ids.new_id(now),
-        namespace_id=namespace_id,
-        task_id=task.task_id,
-        queue_id=task.queue_id,
-        type=EventType.ACCEPTED.value,
-        revision=1,
-        state=str(task.state),
-        created_at=now,
-        data=json.dumps({"priority": task.priority}),
-    )
     return _Rows(
         key=submission.key,
         record=(namespace_id, *record),
         task=_task_row(tx, snapshot, new, refs),
-        event=event,
         audit_entry=audit.entry(
             tx, actor, operation, "task", task.task_id, namespace_id=namespace_id, reason=reason, revision_after=1
         ),

@@ -5,13 +5,15 @@ after the commit. Nothing is written for a refused submission. `Unavailable` mea
 as when the connection was lost during the commit.
 
 A batch's items share transactions. If a transaction fails, the remaining items are retried singly to find the cause.
-A caller can add its own work to each transaction with `BatchHooks`.
+A caller can add its own work to each transaction with `BatchHooks` or `on_accept`.
+
+Tasks that a worker on this server awaits are accepted in a cycle (`core/dispatch.py`), which also claims them. If the
+cycle fails, they get a transaction of their own, like all others.
 """
 
 import time
 from collections.abc import Callable, Sequence
-from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 from functools import partial
 from typing import Final, Self
@@ -27,8 +29,9 @@ from tasks_app.databases.transactions import (
     transaction_deadline,
 )
 from tasks_app.domain.core.attempts.fallbacks import log_fallback
-from tasks_app.domain.core.submission import admission, inserts, registry
-from tasks_app.domain.core.submission.immediate_claim import ClaimFailed, ImmediateClaim
+from tasks_app.domain.core.ledger.transitions import Ledger
+from tasks_app.domain.core.submission import admission, registry
+from tasks_app.domain.core.submission.intake import Admission, Intake, OnAccept
 from tasks_app.domain.core.submission.values import (
     Accepted,
     BatchHooks,
@@ -52,6 +55,16 @@ STOPPED_CODE: Final = "BATCH_STOPPED"
 STOPPED_MESSAGE: Final = "not tried in this request; send the item again with the same key and content"
 
 
+# Each takes an intake, and returns once a cycle has handled it, or at once if no worker awaits its tasks.
+_cycles: list[Callable[[Intake], None]] = []
+
+
+def subscribe(run_in_cycle: Callable[[Intake], None]) -> Callable[[], None]:
+    """Lets a server's cycles accept tasks. Call the result to unsubscribe."""
+    _cycles.append(run_in_cycle)
+    return lambda: _cycles.remove(run_in_cycle)
+
+
 def accept(principal: Principal, submission: Submission) -> Accepted:
     (outcome,) = accept_some(principal, [submission])
     if isinstance(outcome, OrbitError):
@@ -60,66 +73,65 @@ def accept(principal: Principal, submission: Submission) -> Accepted:
 
 
 def accept_some(
-    principal: Principal, submissions: Sequence[Submission], hooks: BatchHooks | None = None
+    principal: Principal,
+    submissions: Sequence[Submission],
+    hooks: BatchHooks | None = None,
+    *,
+    on_accept: OnAccept | None = None,
 ) -> list[Outcome]:
     """Handles as many submissions as fit into one transaction, and returns `Accepted` or an error for each of those.
 
     It handles at least the first, but large payloads, a repeated key, a nearly full queue or a refusal in a sequence
     can make it stop early. A database error is raised, because it says nothing about any single submission.
+
+    `on_accept` runs in only one try of the transaction, so that its writes cannot make the submissions fail for good.
     """
     candidates = admission.to_candidates(principal, _prefix_that_fits(submissions))
-    with closing(ImmediateClaim()) as claim:  # It reserves new tasks for a waiting worker.
-        try:
-            outcomes = _accept_with_retries(principal, candidates, hooks, claim)
-        except CommitOutcomeUnknown:
-            outcomes = _resolve_unknown_commit(principal, candidates, hooks)
-            claim.resolve_unknown_commit()
+    try:
+        outcomes = _accept(Intake(principal, candidates, hooks, on_accept))
+    except CommitOutcomeUnknown:
+        outcomes = _resolve_unknown_commit(principal, candidates, hooks)
     if _any_accepted(outcomes):
         crash_points.point("accept.committed")  # Tests can kill the process here.
     _record_metrics(outcomes)
     return outcomes
 
 
-def _accept_in(
-    tx: Tx,
-    principal: Principal,
-    candidates: Sequence[Candidate],
-    hooks: BatchHooks | None,
-    claim: ImmediateClaim | None,
-) -> list[Outcome]:
-    snapshot = admission.read_snapshot(tx, principal, candidates)
-    outcomes, new_tasks = admission.admit(tx, snapshot, candidates)
-    snapshot.merges.unique_keys.store(tx, principal.namespace_id, principal.policy)
-    if new_tasks:
-        if hooks is None:
-            inserts.write_tasks(tx, snapshot, new_tasks, claim)
-        else:
-            hooks.before_insert(tx, new_tasks)
-            inserts.write_tasks(tx, snapshot, new_tasks, None)  # The second hook may still change the tasks.
-            hooks.after_insert(tx, new_tasks)
-        crash_points.point("accept.before_commit")
-    snapshot.merges.record_calls(tx, principal.namespace_id)
-    if not _any_accepted(outcomes):
+def _accept(intake: Intake) -> list[Outcome]:
+    for run_in_cycle in tuple(_cycles):
+        run_in_cycle(intake)
+        if intake.is_in_doubt:
+            raise CommitOutcomeUnknown("the COMMIT of a cycle got no reply")
+        if intake.outcomes:
+            return intake.outcomes
+    return _accept_with_retries(intake)
+
+
+def _accept_in(intake: Intake, tx: Tx) -> list[Outcome]:
+    ledger = Ledger(tx)
+    admitted = Admission(intake, ledger)
+    admitted.add_tasks()
+    if admitted.new_tasks:
+        ledger.flush()
+    admitted.complete()
+    if not admitted.has_accepted:
         tx.set_rollback()  # The `before_insert` hook of a refused replay or plan may have written rows.
-    return outcomes
+    return admitted.outcomes
 
 
-def _accept_with_retries(
-    principal: Principal, candidates: Sequence[Candidate], hooks: BatchHooks | None, claim: ImmediateClaim | None = None
-) -> list[Outcome]:
+def _accept_with_retries(intake: Intake) -> list[Outcome]:
     while True:
-        transaction = partial(_accept_in, principal=principal, candidates=candidates, hooks=hooks, claim=claim)
         try:
             # If a concurrent request commits the same key first, our insert fails. A retry then finds its row.
-            return run_insert_transaction(transaction, unique="idempotency_key_unique")
-        except KeyTaken, ClaimFailed:  # The retry finds the other request's key, or makes no claim.
+            return run_insert_transaction(partial(_accept_in, intake), unique="idempotency_key_unique")
+        except KeyTaken:  # The retry finds the other request's key.
             continue
         except registry.Unregistered as missing:  # A handler or resource key has no ref yet.
-            registry.register(principal.namespace_id, missing.handlers, missing.resource_keys)
+            registry.register(intake.principal.namespace_id, missing.handlers, missing.resource_keys)
         except OrbitError as refusal:  # The credential is invalid, or a concurrent request has used up a quota.
-            if len(candidates) == 1:
+            if len(intake.candidates) == 1:
                 return [refusal]
-            candidates = candidates[:1]  # The first may still fit.
+            intake = replace(intake, candidates=intake.candidates[:1])  # The first may still fit.
 
 
 def _resolve_unknown_commit(
@@ -132,7 +144,7 @@ def _resolve_unknown_commit(
     outcomes: list[Outcome] = []
     while remaining := _unresolved(candidates, outcomes):
         try:
-            outcomes += _accept_with_retries(principal, remaining, hooks)
+            outcomes += _accept_with_retries(Intake(principal, remaining, hooks))
         except UNAVAILABLE_ERRORS:
             outcomes += [Unavailable() for _ in remaining]
     # If the caller has lost access meanwhile, its task may exist, so a refusal would be wrong.
@@ -205,7 +217,11 @@ NOT_ATTEMPTED: Final = ItemResult(Verdict.NOT_ATTEMPTED)
 
 
 def accept_all(
-    principal: Principal, submissions: Sequence[Submission], *, is_over: Callable[[], bool]
+    principal: Principal,
+    submissions: Sequence[Submission],
+    *,
+    is_over: Callable[[], bool],
+    on_accept: OnAccept | None = None,
 ) -> list[ItemResult]:
     """Returns one result per submission, in order. Between transactions, `is_over` says whether to stop early.
 
@@ -219,11 +235,12 @@ def accept_all(
         remaining = sequence_places.remaining_items(submissions, [result.error for result in results])
         group = remaining[:1] if one_by_one else remaining
         try:
-            outcomes = _accept_group(principal, group)
+            outcomes = _accept_group(principal, group, on_accept)
         except Exception as error:
-            if len(group) > 1 and not is_over():
+            if (len(group) > 1 or on_accept is not None) and not is_over():
                 log_fallback("batch", error)
-                one_by_one = True
+                one_by_one = on_accept is None  # Its writes are the first suspect.
+                on_accept = None
                 continue
             telemetry.batch_item_failed(error, is_outage=is_database_unavailable(error))
             outcomes = [Unavailable()]
@@ -232,10 +249,10 @@ def accept_all(
     return results + [NOT_ATTEMPTED] * (len(submissions) - len(results))
 
 
-def _accept_group(principal: Principal, group: Sequence[Submission]) -> list[Outcome]:
+def _accept_group(principal: Principal, group: Sequence[Submission], on_accept: OnAccept | None) -> list[Outcome]:
     if len(group) == 1:
-        return accept_some(principal, group)
+        return accept_some(principal, group, on_accept=on_accept)
     # The shared transaction gets only half of the time. If one item waits for a lock until then, the other half remains
     # to accept the items before it one by one.
     with transaction_deadline(time.monotonic() + seconds_left() / 2):
-        return accept_some(principal, group)
+        return accept_some(principal, group, on_accept=on_accept)

@@ -7,7 +7,7 @@ from django.db import OperationalError
 
 from tasks_app.domain.core.claims import claims
 from tasks_app.domain.core.dispatch import run_cycle
-from tasks_app.domain.core.submission import immediate_claim
+from tasks_app.domain.core.submission import submission
 from tasks_app.domain.limits.quotas import RunningLimit
 from tasks_app.observability import telemetry
 from tasks_app.states import TaskState
@@ -47,8 +47,8 @@ def test_a_cycle_tells_a_bug_from_an_outage_and_a_lost_race(tenant, monkeypatch,
 
 
 def test_a_bug_in_the_claim_of_a_new_task_is_logged_with_its_traceback(tenant, monkeypatch, caplog):
-    turn = immediate_claim.GrantedClaim(f.order(tenant), Mock())
-    monkeypatch.setattr(immediate_claim, "_sources", [lambda *_: turn])
+    f.finish(f.running(tenant))
+    monkeypatch.setattr(submission, "_cycles", [lambda intake: run_cycle([], f.order(tenant), intake)])
     monkeypatch.setattr(claims, "claim_alongside", Mock(side_effect=KeyError("a bug")))
 
     assert f.state(f.submit(tenant)) == TaskState.READY

@@ -25,7 +25,6 @@ from orbit_sdk.contract.outbox.wakeups import IS_SUPPORTED, socket_address, wake
 from orbit_sdk.worker.internals.django import runs_commit_hooks
 
 _log = logging.getLogger("orbit_sdk.outbox")
-STREAM = "stream"  # the payload of a notification that announces the longer silence
 REFUSED_SECONDS = 60.0  # the pause after a failed NOTIFY, because each failure is logged and may wait for a lock
 
 _socket_address = lru_cache(socket_address)
@@ -82,7 +81,7 @@ def _notify(connection: BaseDatabaseWrapper, destination: str) -> None:
     silence_seconds = throttle.admit()
     if silence_seconds is None:  # The previous silence still lasts.
         return
-    payload = STREAM if silence_seconds > notifications.LONE_SECONDS else ""
+    payload = notifications.STREAM if silence_seconds > notifications.LONE_SECONDS else ""
     try:
         with connection.wrap_database_errors:
             notifications.notify(session, channel_of(destination), payload)

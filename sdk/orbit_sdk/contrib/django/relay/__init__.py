@@ -4,8 +4,7 @@
 - A process that commits an entry *announces* it (see `outbox.wakeups`). Its datagram, the *wake-up*, reaches only a
   relay on the same machine. On PostgreSQL, it also sends a *notification*.
 - Announcements can be lost, so a relay also *polls*: it begins a round when a wait has timed out.
-- Of several instances' relays, only the *holder* of a lease polls and listens for notifications. The others are
-  *standbys*.
+- If Orbit's tables are beside the project's, the relay *delegates* its rounds to the embedded server.
 """
 
 from orbit_sdk.contrib.django.relay.relay import Relay

@@ -45,13 +45,12 @@ from orbit_sdk.errors import (
 
 # Until a row has failed this often, an unanswered request counts as an outage, without asking `_answers_probe`.
 ATTEMPTS_BEFORE_PROBE = 3
+_log = logging.getLogger("orbit_sdk.outbox")
 _NO_TASK = "0" * 32  # a well-formed ID that no task has
 
 
 class RemoteOrbit(Orbit):
     """The base class sends rows with `_request`, and calls `_is_outage` for a row whose status is UNANSWERED."""
-
-    log = logging.getLogger("orbit_sdk.outbox")
 
     def __init__(self, client: OrbitClient) -> None:
         self._client = client
@@ -96,11 +95,16 @@ class RemoteOrbit(Orbit):
             if answer.queue_is_deleted and look_up_again(self._client, queue_of(row.request)):
                 return answer._replace(status=Status.LATER)
             if answer.code == "IDEMPOTENCY_CONFLICT":  # Only the project knows the former names of its tasks.
-                same_call = find_same_call(self._client, str(row.members["key"]), decode_request(row.request))
-                return answer if same_call is None else Answer(Status.DONE, same_call.task_id)
+                task_id = self.same_call(str(row.members["key"]), row.request)
+                return answer if task_id is None else Answer(Status.DONE, task_id)
         except OrbitError as error:
             return self._answer_to_failed_request(error)
         return answer
+
+    def same_call(self, key: str, request: str) -> str | None:
+        """After an idempotency conflict, return the ID of the key's task if that is the same call."""
+        found = find_same_call(self._client, key, decode_request(request))
+        return None if found is None else found.task_id
 
     def _is_outage(self, attempts: int) -> bool:
         # A request can also go unanswered because of its content, as when a proxy filters it. If that counted as an
@@ -130,7 +134,7 @@ class RemoteOrbit(Orbit):
         except PermissionDenied:
             return True
         except OrbitError as error:
-            self.log.info("Sensitive arguments stay in the outbox, because their task cannot be read: %s", error)
+            _log.info("Sensitive arguments stay in the outbox, because their task cannot be read: %s", error)
             self.is_unreachable = True
             return False
 
@@ -139,11 +143,8 @@ class RemoteOrbit(Orbit):
         release_pooled_connections()
         return self._client.call(wire.post("/v1/outbox:release", {"keys": keys}, _read_release))
 
-    def report_refusal(self, entry_id: int, key: str, answer: Answer) -> None:
-        self.log.error("Orbit refused the outbox entry %s (%s): %s: %s", entry_id, key, answer.code, answer.message)
-
-    def report_delay(self, answer: Answer) -> None:
-        self.log.warning("Outbox entries cannot be sent yet, and will be retried: %s: %s", answer.code, answer.message)
+    def log(self, level: int, text: str) -> None:
+        _log.log(level, "%s", text)
 
 
 @dataclass(frozen=True)

@@ -6,6 +6,7 @@ The child's standard input is its link, over which the two processes exchange li
 2. The child reports its migrations, any obstacles, and its database: the ID, and whether it is a copy or was restored.
 3. This process checks that database, and admits the child with an empty line.
 4. The child reports `ready`, and serves until the link is shut down or this process dies.
+5. This process may pass it sockets, on which it sends the outbox (`relay/delegation.py`).
 
 The child also sends `alive` as a heartbeat, and is killed if it falls silent. It sends `login_refused` if its database
 keeps refusing its credentials, and is then not restarted.
@@ -106,6 +107,19 @@ class NodeProcess:
     @property
     def is_ready(self) -> bool:
         return self._ready.is_set()
+
+    def open_link(self) -> socket.socket | None:
+        """Return a new socket on which the server sends the outbox, or None if no server is ready."""
+        with self._ready_child_lock:
+            if self._ready_child is None:
+                return None
+            try:
+                with socket_to_child() as (link, descriptor):
+                    socket.send_fds(self._ready_child.link, [b"\n"], [descriptor])
+            except OSError as error:
+                _log.info("The node cannot be asked to send the outbox: %s", error)
+                return None
+            return link
 
     def __enter__(self) -> Self:
         try:

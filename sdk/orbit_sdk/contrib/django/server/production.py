@@ -3,6 +3,7 @@
 import json
 import logging
 import os
+import socket
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 
@@ -20,6 +21,7 @@ from orbit_sdk.errors import ConfigError, OrbitError
 
 _log = logging.getLogger("orbit_sdk.node")
 PORTS_TRIED = 16  # Instances on one machine have the same settings, so each takes the next free port.
+_beside_outbox: dict[str, NodeProcess] = {}  # this process's servers that can reach the outbox, by alias in TASKS
 
 
 @contextmanager
@@ -71,10 +73,18 @@ def production_node(
         url = installed.http_url(installed.published_host(node), port)
         stack.enter_context(discovery.published(node, url, lambda: guard.is_current() and process.is_ready))
         stack.enter_context(_as_own_node(node, installed.local_url(node, port)))
+        if node.is_derived and derived_database().vendor != "sqlite":
+            _beside_outbox[alias] = process
+            stack.callback(_beside_outbox.pop, alias)
         own_site = f"{node.url or url}/admin/ (log in with a user from `manage.py orbit_server createsuperuser`)"
         link = f"{site}/ in your project" if mounted_path(alias) else own_site
         report(f"node ready on {url}; admin site: {link}")
         yield
+
+
+def link_for_outbox(alias: str) -> Callable[[], socket.socket | None] | None:
+    """Return `NodeProcess.open_link` if this process runs a server that can send the backend's outbox."""
+    return _beside_outbox[alias].open_link if alias in _beside_outbox else None
 
 
 def _setup(node: NodeOptions, guard: DatabaseGuard, site: str, *, is_burst: bool) -> dict[str, object]:

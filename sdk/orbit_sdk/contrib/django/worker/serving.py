@@ -22,8 +22,9 @@ from orbit_sdk.contrib.django.defining.queue_limits import apply_limits, declare
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import clock
 from orbit_sdk.contrib.django.outbox.entries import database
+from orbit_sdk.contrib.django.relay.delegation import Delegation
 from orbit_sdk.contrib.django.relay.relay import Relay
-from orbit_sdk.contrib.django.server import connection
+from orbit_sdk.contrib.django.server import connection, production
 from orbit_sdk.contrib.django.server.discovery import following_transport, node_finder
 from orbit_sdk.contrib.django.server.guards import guard_for
 from orbit_sdk.contrib.django.sharing.destinations import destination_of
@@ -109,7 +110,11 @@ class ProjectService:
             relay = self._relay()
             lease_name = f"relay:{destination_of(self._alias)}"
             lease = SharedJobLease(lambda: lease_name, is_draining=is_draining)
-            jobs.append(partial(relay.run, report=health.record_round, is_saturated=is_saturated, _lease=lease))
+            connect = production.link_for_outbox(self._alias)
+            server = None if connect is None else Delegation(connect)
+            jobs.append(
+                partial(relay.run, report=health.record_round, is_saturated=is_saturated, _lease=lease, _server=server)
+            )
         return jobs
 
     def burst(self, worker: ExtensibleWorker, health: Health, *, has_relay: bool) -> Burst:

@@ -8,7 +8,7 @@ from orbit_sdk.contrib.celery.models import Delivery
 from orbit_sdk.contrib.django.sharing import leases
 from orbit_sdk.contrib.django.models import JobLease
 from orbit_sdk.contrib.django.relay.remote import RemoteOrbit
-from orbit_sdk.contrib.django.relay.relay import Turns
+from orbit_sdk.contract.outbox.cadence import Turns
 from orbit_sdk.tasks import endings
 
 # A stall of the test machine must not end a lease.

@@ -16,11 +16,12 @@ from django.utils import timezone
 
 from orbit_sdk.contract import notifications
 from orbit_sdk.contract.idempotency_keys import new_outbox_key
+from orbit_sdk.contract.outbox import listening
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.models import JobLease, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import batches, entries, wakeups
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
-from orbit_sdk.contrib.django.relay import listening, relay
+from orbit_sdk.contrib.django.relay import relay
 from orbit_sdk.contrib.django.relay.relay import ProjectTable
 from orbit_sdk.contrib.django.sharing.leases import SharedJobLease
 from orbit_sdk.errors import ConfigError

@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 from django.db import connection, connections, transaction
 
+from orbit_sdk.contract.outbox.listening import Announcements
 from orbit_sdk.contract.outbox.wakeups import BATCHING_SECONDS
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import batches, wakeups
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
-from orbit_sdk.contrib.django.relay.listening import Announcements
 from orbit_sdk.contrib.django.relay.relay import Relay
 from orbit_sdk.testing import InMemoryOrbit
 from orbit_sdk.worker.running.background import in_background

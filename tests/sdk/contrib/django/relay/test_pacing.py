@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
+from orbit_sdk.contract.outbox import listening
+from orbit_sdk.contract.outbox.listening import SATURATED_BATCHING_SECONDS, Pacer
 from orbit_sdk.contract.outbox.wakeups import BATCHING_SECONDS
-from orbit_sdk.contrib.django.relay import listening
-from orbit_sdk.contrib.django.relay.listening import SATURATED_BATCHING_SECONDS, Pacer
 
 INTERVAL = 1.0
 

@@ -11,11 +11,11 @@ from django.db import OperationalError, connection, connections
 from django.db.models.functions import Now
 
 from orbit_sdk import SubmitTask
+from orbit_sdk.contract.outbox.listening import Pacer
 from orbit_sdk.contract.outbox.wakeups import IS_SUPPORTED, Listener
 from orbit_sdk.contrib.django.models import JobLease
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.relay import relay
-from orbit_sdk.contrib.django.relay.listening import Pacer
 from orbit_sdk.contrib.django.relay.relay import Relay
 from orbit_sdk.contrib.django.sharing.leases import SharedJobLease, job_name
 from orbit_sdk.contrib.django.worker.polling import in_turn

@@ -6,8 +6,8 @@ round that begins during a silence is always followed by another.
 While every entry is announced, the relay can poll less often. But a sender may not notify, for example if it dies after
 its commit. If a poll finds such a *missed* entry, the relay polls at the usual rate for DISTRUST_SECONDS.
 
-A single entry should be sent at once, but a stream of entries should be sent in batches. So after a round with several
-entries, the next begins no sooner than BATCHING_SECONDS later. To `Pacer`, a notification is a wake-up too.
+An announced entry is sent at once, so batches form from the entries that arrive during a round. A relay pauses to
+gather more only while no slot is free. To `Pacer`, a notification is a wake-up too.
 """
 
 import logging
@@ -20,12 +20,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from django.db import Error as DatabaseError
-from django.db import connections
-
-from orbit_sdk.contract import notifications
-from orbit_sdk.contract.outbox.wakeups import BATCHING_SECONDS, Listener
-from orbit_sdk.contrib.django.outbox.wakeups import STREAM, address_of, channel_of, uses_notifications
+from .. import notifications
+from .wakeups import BATCHING_SECONDS, Listener
 
 _log = logging.getLogger("orbit_sdk.outbox")
 DISTRUST_SECONDS = 25 * 3600.0  # more than a day, because a missed entry may come from a daily job
@@ -36,26 +32,29 @@ OVERTAKEN_SECONDS = 0.05  # A poll can find an entry between its commit and its 
 SATURATED_BATCHING_SECONDS = 0.2
 # The holder's time between polls once it has found unannounced work. It makes up for the standbys, which do not poll.
 SHARED_POLL_SECONDS = 0.05
+STREAM_POLL_SECONDS = 0.005  # between two polls during the silence of a busy sender on another machine
+SLOT_CHECK_SECONDS = 0.005  # how soon a relay that gathers entries notices a free slot
+VAIN_ROUNDS_MAX = 3  # After this many wake-ups in a row without work, the next ones are spaced out.
 
 
 class Announcements(Listener):
     """Adds notifications to the wake-ups of `Listener`. A time of minus infinity means never.
 
-    `listen` takes the machine's socket for wake-ups, and `subscribe` runs PostgreSQL's LISTEN.
+    `listen` takes the machine's socket for wake-ups, and `subscribe` runs PostgreSQL's LISTEN for `channel`, if there
+    is one. `connection` is Django's.
     """
 
-    def __init__(self, using: str, destination: str) -> None:
-        self._connection = connections[using]
-        super().__init__(address_of(self._connection.settings_dict, destination))
+    def __init__(self, connection: Any, address: bytes, channel: str | None) -> None:
+        super().__init__(address)
         self.listen()
-        self._channel = channel_of(destination)
+        self._connection = connection
         # A pooled session cannot subscribe, because the relay returns it to the pool between two polls.
-        is_pooled = self._connection.settings_dict["OPTIONS"].get("pool")
-        self._may_subscribe = uses_notifications(self._connection) and not is_pooled
+        self._channel = None if connection.settings_dict["OPTIONS"].get("pool") else channel
         self._session: Any = None  # the driver's connection on which LISTEN was last tried
         self._subscription: notifications.Subscription | None = None
-        self._stop_socket: socket.socket | None = None
+        self.stop_socket: socket.socket | None = None
         self._round_began_at = self._silence_ends_at = -math.inf
+        self._stream_ends_at = self._woken_at = -math.inf  # the end of a long silence; the last datagram
         # The last two misses. `_receive` takes back the last one if its notification arrives just after the poll.
         self._missed_at = self._previously_missed_at = -math.inf
         self._has_timed_out = False
@@ -80,13 +79,13 @@ class Announcements(Listener):
     def subscribe(self) -> None:
         """Try once for each database session. Call it after a round."""
         session = self._connection.connection
-        if not self._may_subscribe or session is self._session or not notifications.is_idle(session):
+        if self._channel is None or session is self._session or not notifications.is_idle(session):
             return
         self._session, self._subscription, self._has_found_work = session, None, False
         try:
-            with self._connection.wrap_database_errors:
-                self._subscription = notifications.subscribe(session, self._channel)
-        except DatabaseError as error:
+            self._subscription = notifications.subscribe(session, self._channel)
+        except self._connection.Database.Error as error:
+            self._connection.errors_occurred = True  # Django then checks whether it is still usable.
             _log.info("The outbox is only polled, because the relay cannot listen: %s", error)
         if self._subscription is not None:
             # Commits between the round and the subscription went unheard. Treating that time as a silence makes
@@ -101,24 +100,24 @@ class Announcements(Listener):
     def watch(self, stopping: threading.Event) -> None:
         """Make `stopping` interrupt `wait`, until `finish` is called. Without this, `wait` ignores notifications."""
         # `wait` blocks on sockets, and cannot also block on an Event. So a thread turns the Event into a socket's data.
-        self._stop_socket, sender = socket.socketpair()
+        self.stop_socket, sender = socket.socketpair()
         threading.Thread(target=_send_at_stop, args=(stopping, sender), name="orbit-relay-stop", daemon=True).start()
 
     def finish(self) -> None:
-        if self._stop_socket is not None:
-            self._stop_socket.close()
+        if self.stop_socket is not None:
+            self.stop_socket.close()
         self.unsubscribe()
 
     def wait(self, seconds: float, stopping: threading.Event) -> bool:
         """Wait up to `seconds`. Return whether an announcement arrived, or a sender's silence may have hidden one."""
-        if self._stop_socket is None:
+        if self.stop_socket is None:
             return super().wait(seconds, stopping)
         self.listen()  # Another relay on this machine may have given up the socket.
         self._has_timed_out = False
         ends_at = time.monotonic() + seconds
         self._follows_silence = self._round_began_at < self._silence_ends_at
-        if self._follows_silence:  # New entries are not announced, so look for them as often as batching allows.
-            ends_at = min(ends_at, self._silence_ends_at, self._round_began_at + BATCHING_SECONDS)
+        if self._follows_silence:  # New entries are not announced, so poll for them.
+            ends_at = min(ends_at, self._silence_ends_at, self._round_began_at + self._poll_seconds_in_silence())
         while not self._receive():
             remaining = ends_at - time.monotonic()
             if stopping.is_set() or remaining <= 0:
@@ -128,10 +127,15 @@ class Announcements(Listener):
                 break
         return True
 
+    def _poll_seconds_in_silence(self) -> float:
+        now = time.monotonic()
+        is_sender_here = now < self._woken_at + notifications.STREAM_SECONDS  # Its datagrams are never skipped.
+        return STREAM_POLL_SECONDS if now < self._stream_ends_at and not is_sender_here else BATCHING_SECONDS
+
     def _wait_for_datagram(self, seconds: float) -> bool:
         """Return whether a wake-up arrives within `seconds`. A notification or a stop ends the wait early too."""
         with selectors.DefaultSelector() as selector:
-            for source in (self._stop_socket, self._socket, self._subscription):
+            for source in (self.stop_socket, self._socket, self._subscription):
                 if source is not None:
                     selector.register(source, selectors.EVENT_READ)
             return any(key.fileobj is self._socket for key, _ in selector.select(seconds))
@@ -139,6 +143,8 @@ class Announcements(Listener):
     def clear(self) -> bool:
         """Consume the waiting announcements at the start of a round, and return whether there were any."""
         had_wake_up = super().clear()
+        if had_wake_up:
+            self._woken_at = time.monotonic()
         had_notification = self._receive()
         was_woken = had_wake_up or had_notification
         self.is_poll = self._has_timed_out and not was_woken and self._subscription is not None
@@ -151,15 +157,16 @@ class Announcements(Listener):
             return False
         try:
             payloads = self._subscription.receive()
-        except self._connection.Database.Error as error:  # type: ignore[attr-defined]
+        except self._connection.Database.Error as error:
             _log.info("The relay has stopped listening: %s", error)
             self._subscription = None
             return True
         if payloads:
             received_at = self._subscription.received_at
             # A sender with many commits announces a longer silence, with the payload STREAM.
-            silence = notifications.STREAM_SECONDS if STREAM in payloads else notifications.LONE_SECONDS
-            self._silence_ends_at = max(self._silence_ends_at, received_at + silence)
+            if notifications.STREAM in payloads:
+                self._stream_ends_at = received_at + notifications.STREAM_SECONDS
+            self._silence_ends_at = max(self._stream_ends_at, received_at + notifications.LONE_SECONDS)
             was_overtaken_by_poll = received_at < self._missed_at + OVERTAKEN_SECONDS
             if was_overtaken_by_poll:
                 self._missed_at = self._previously_missed_at
@@ -200,7 +207,7 @@ class Pacer:
         self._is_shared = is_shared
         self._is_announced = is_announced
         self._began_at = 0.0
-        self._follows_work = False  # whether the previous round sent something
+        self._vain_rounds = 0  # consecutive rounds that a wake-up began, and that achieved nothing
         self._was_woken = True  # whether a wake-up has arrived for the current round
         self._was_idle = False  # whether the previous round achieved nothing
         # Whether a poll has ever found work. Unlike a miss in `Announcements`, this needs no subscription.
@@ -216,45 +223,36 @@ class Pacer:
         `quiet_seconds` is the time in which no stored row becomes due. If new rows are announced, no poll is needed
         during that time.
         """
-        # A wake-up that leads to an empty round is useless, except right after a round that sent something. That round
-        # may already have taken the announced entry.
-        was_woken_in_vain = self._was_woken and not self._follows_work
-        self._was_idle, self._follows_work = True, False
+        # A few are normal, because an earlier round may already have taken the announced entry.
+        self._vain_rounds = self._vain_rounds + 1 if self._was_woken else 0
+        self._was_idle = True
         seconds = max(self._interval, quiet_seconds) if self._is_announced() else self._poll_seconds()
         self._was_woken = self._wake_ups.wait(seconds, self._stopping)
-        if was_woken_in_vain:  # Further useless wake-ups must not make the relay run rounds without a pause.
+        if (
+            self._vain_rounds > VAIN_ROUNDS_MAX
+        ):  # Further useless wake-ups must not make the relay run rounds without a pause.
             self._stopping.wait(self._left_of(BATCHING_SECONDS))
 
-    def wait_after_work(self, *, may_have_more: bool, was_single: bool = False) -> None:
-        """Pause after a round that sent something, so that further entries are gathered into one batch.
+    def wait_after_work(self, *, may_have_more: bool) -> None:
+        """Pause after a round that sent something, unless it `may_have_more`: other rows may be due already.
 
-        If a wake-up announced that round, the pause first waits for the next wake-up. If a poll found the work, its
-        sender's wake-ups do not reach this relay, so waiting for one would only delay the following entries.
-
-        `may_have_more` means that more rows may be due already. The pause then lasts at most BATCHING_SECONDS.
-        `was_single` means that the round saw only one entry. The next wake-up then skips the wait for a batch.
+        If a wake-up announced that round, this waits for the next one. If a poll found the work, its sender's wake-ups
+        do not reach this relay, so it polls again soon.
         """
         was_found_by_poll = self._was_idle and not self._was_woken
         self._has_unannounced_work |= was_found_by_poll
-        self._was_idle, self._follows_work = False, True
-        expects_wake_up = self._was_woken and not may_have_more
-        if expects_wake_up:
-            self._was_woken = self._wake_ups.wait(self._poll_seconds(), self._stopping)
-        else:
+        self._was_idle, self._vain_rounds = False, 0
+        if may_have_more:
             self._was_woken = False
-        if not (was_single and self._was_woken):
-            self._stopping.wait(self._left_of(BATCHING_SECONDS))
-        if self._is_shared():  # Another instance may have a free slot, so this worker's saturation is ignored.
             return
-        if not may_have_more:
-            self._gather_while_saturated()
+        seconds = self._poll_seconds() if self._was_woken else self._left_of(BATCHING_SECONDS)
+        self._was_woken = self._wake_ups.wait(seconds, self._stopping)
+        # Another instance may have a free slot, so this worker's saturation then justifies only a short pause.
+        self._gather_while_saturated(BATCHING_SECONDS if self._is_shared() else SATURATED_BATCHING_SECONDS)
 
-    def _gather_while_saturated(self) -> None:
-        while True:
-            seconds_left = self._left_of(SATURATED_BATCHING_SECONDS)
-            if not seconds_left or not self._is_saturated():
-                return
-            if self._stopping.wait(min(seconds_left, BATCHING_SECONDS)):
+    def _gather_while_saturated(self, seconds: float) -> None:
+        while (seconds_left := self._left_of(seconds)) and self._is_saturated():
+            if self._stopping.wait(min(seconds_left, SLOT_CHECK_SECONDS)):
                 return
 
     def _poll_seconds(self) -> float:

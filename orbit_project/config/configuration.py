@@ -116,7 +116,7 @@ class Configuration:
     database_connections: int | None = _setting(
         values.integer(3, 1_000),
         None,
-        "Maximum number of database connections per server process. One is reserved for lease renewals",
+        "Size of a server process's pool of database connections. One is reserved for lease renewals",
         default_note=f"{EMBEDDED_DATABASE_CONNECTIONS} under `manage.py orbit`; otherwise one for each thread",
     )
     database_notify: bool = _setting(

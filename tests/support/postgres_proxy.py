@@ -1,4 +1,7 @@
-"""The database proxy for PostgreSQL. It reads the SQL of Query and Parse messages, and so no prepared statements."""
+"""The database proxy for PostgreSQL. It reads the SQL of Query and Parse messages.
+
+An EXECUTE counts as the statement that it runs. PREPARE and DEALLOCATE do not count, because tasks share their cost.
+"""
 
 import re
 import socket
@@ -19,6 +22,8 @@ _READ_ONLY = "25006"
 _LITERAL = re.compile(rb"'[^']*'")
 # Combined writes count as one statement, with the verb of the first.
 _VERB = re.compile(rb"(?:^|;)[\s(]*(?:WITH \w+ AS \()?(ROLLBACK TO|\w+)")
+_PREPARE = re.compile(rb"\b(?:PREPARE (orbit_\d+)(?:\([\w, ]*\))? AS (.*)|DEALLOCATE orbit_\d+)", re.DOTALL)
+_EXECUTE = re.compile(rb"\bEXECUTE (orbit_\d+)")
 _BEGINS = frozenset({b"BEGIN", b"START"})
 _WRITES = frozenset({b"INSERT", b"UPDATE", b"DELETE", b"MERGE"})
 
@@ -36,6 +41,7 @@ class _Connection(ProxiedConnection):
     def __init__(self, proxy: PostgresProxy, client: socket.socket, server: socket.socket) -> None:
         super().__init__(proxy, client, server)
         self._transaction = b""  # the SQL of the open transaction
+        self._prepared: dict[bytes, bytes] = {}  # SQL by name
         # One entry for each ReadyForQuery that the server owes. The first ends the login.
         self._expected: deque[Commit | None] = deque([None])
 
@@ -95,8 +101,13 @@ class _Connection(ProxiedConnection):
 
     def _send(self, request: bytes, sql: bytes) -> bool:
         """Forward, refuse or lose a request. Return whether the connection goes on."""
+        if preparation := _PREPARE.search(sql):
+            self._prepared[preparation[1]] = preparation[2]
+            sql = sql[: preparation.start()]
+        else:
+            self._proxy.round_trips += 1
+        sql = _EXECUTE.sub(lambda call: self._prepared.get(call[1], call[0]), sql)
         verbs = _verbs(sql)
-        self._proxy.round_trips += 1
         self._proxy.statements += len(verbs)
         if sqlstate := self._refusal_of(verbs):
             # The server raises the error itself, so that its transaction really fails.

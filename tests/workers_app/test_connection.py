@@ -63,7 +63,7 @@ class Queues:
         """A connection first asks the pool to open its session; these tests need no other answer."""
         return OpenedSession(SESSION, False, {1: HANDLER}, (), 1, (wire.QUEUE,))
 
-    async def _release(self, items: Sequence[Item], *, application_id: str) -> list[Result]:
+    async def _release(self, items: Sequence[Item], *, application_id: str, **_: Any) -> list[Result]:
         if self.fails_with is not None:
             raise self.fails_with
         commits = asyncio.Event()

@@ -152,3 +152,16 @@ async def test_request_whose_caller_left_is_not_served(unit: Unit) -> None:
     unit.gate.set()
     await asyncio.gather(first, stays)
     assert unit.batches == [[1], [3]]
+
+
+async def test_requests_that_may_wait_are_committed_with_the_first_that_may_not(unit: Unit, monkeypatch) -> None:
+    monkeypatch.setattr("workers_app.connections.group_commit.DELAY_SECONDS_MAX", 60)
+    batcher = gatherer(unit)
+    patient = asyncio.create_task(batcher.run([1], key="a", may_wait=lambda: True))
+    await asyncio.sleep(0.05)
+    assert await asyncio.wait_for(asyncio.gather(patient, batcher.run([2], key="a")), 10) == [[2], [4]]
+    assert unit.batches == [[1, 2]]
+
+
+async def test_a_request_that_may_wait_does_not_wait_for_ever(unit: Unit) -> None:
+    assert await asyncio.wait_for(gatherer(unit).run([1], key="a", may_wait=lambda: True), 10) == [2]

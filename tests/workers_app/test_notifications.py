@@ -93,7 +93,7 @@ def server(tenant, settings, monkeypatch):
         "workers_app.hub.WATCH_SECONDS": HOUR,
         "workers_app.hub.QUIET_TICK_SECONDS": HOUR,
         "workers_app.hub.TICK_SECONDS": 0.02,
-        "workers_app.hub.ClaimsForNewWork": lambda dispatcher: lambda *task: None,
+        "workers_app.hub.WorkersHub._accept_in_cycle": lambda *_: None,
         "workers_app.poll_pace.ACTIVE_SECONDS": 0,
         "workers_app.poll_pace.LATE_SECONDS": HOUR,
         "workers_app.telemetry._pools": [],

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Sequence
+from typing import Any
 
 import pytest
 
@@ -28,15 +29,15 @@ def test_a_finish_that_arrives_before_the_progress_is_committed_keeps_the_progre
     finish_arrived = asyncio.Event()
     finish_committing = asyncio.Lock()
 
-    async def slow_renewal(items: Sequence[RenewItem], *, application_id: str) -> Sequence[Result]:
+    async def slow_renewal(items: Sequence[RenewItem], **options: Any) -> Sequence[Result]:
         """Commits as late as possible: if the finish has reached its queue, only after that has committed."""
         await finish_arrived.wait()
         async with finish_committing:
-            return await commit_renewal(items, application_id=application_id)
+            return await commit_renewal(items, **options)
 
-    async def observed_finish(items: Sequence[FinishItem], *, application_id: str) -> Sequence[Result]:
+    async def observed_finish(items: Sequence[FinishItem], **options: Any) -> Sequence[Result]:
         async with finish_committing:
-            return await commit_finish(items, application_id=application_id)
+            return await commit_finish(items, **options)
 
     async def finish() -> list[Result]:
         finish_arrived.set()  # The renewal continues only when the finish first waits for something.

@@ -10,6 +10,7 @@ becoming UNKNOWN.
 """
 
 import asyncio
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import NamedTuple
@@ -40,6 +41,7 @@ SILENCE_US_MAX = 60 * US_PER_SECOND
 # A worker *stalls* if it finishes nothing for a twentieth of the time of a reservation. It may be stuck or dead, so it
 # gets no unsafe starts, and its withheld tasks are released.
 STALLS_PER_RESERVATION = 20
+RECENT_FINISH_SECONDS = 0.05  # An older finish has waited, and its worker may have been lost since.
 DELAYED_FINISHES_MAX = INBOUND_FRAMES_IN_FLIGHT_MAX // 4  # A worker can have only so many messages unanswered.
 
 
@@ -76,7 +78,7 @@ class Offers:
         self._starts_on_offer = hello.start_on_offer
         self._accepts_withheld = hello.start_unsafe
         self._answers_probes = hello.probes
-        self._messages_heard = 0
+        self._heard_at = 0.0
         self._is_stopped = False
         self._stalls_at = 0  # when the worker stalls, unless it finishes another task
         self._unsent = OfferQueue(send=self._send_offer, must_wait=self._must_wait, on_stopped=self.request_tasks)
@@ -165,12 +167,11 @@ class Offers:
         limit = 2 * self.slots - (len(self._owned) - ended) if is_in_backlog else None
         if not self._answers_probes or self.starter_for_claims is None:
             return None if limit is None else UnsafeStarts(limit)
-        if ended:  # The claim's transaction has a message of this worker, as that of a `start` would.
-            return UnsafeStarts(limit, is_alive=lambda: True)
-        if may_probe and not is_in_backlog:
+        # A recent finish in the claim's transaction shows as much as a `start` would.
+        since = time.monotonic() - (RECENT_FINISH_SECONDS if ended else 0)
+        if may_probe and not is_in_backlog and self._heard_at <= since:
             self._background.spawn(self._send(server_messages.probe()))
-        heard_before = self._messages_heard
-        return UnsafeStarts(limit, is_alive=lambda: self._messages_heard > heard_before)
+        return UnsafeStarts(limit, is_alive=lambda: self._heard_at > since)
 
     def slots_freed(self, finishes: Sequence[FinishItem]) -> None:
         """Sends withheld offers at once, without waiting for the commit of these finishes."""
@@ -230,7 +231,7 @@ class Offers:
         self._dispatcher.set_silent(self.connection_id, is_silent=True)
 
     def worker_answered(self) -> None:
-        self._messages_heard += 1
+        self._heard_at = time.monotonic()
         if self.is_worker_silent:
             self._lease_lost_at = None
             self._dispatcher.set_silent(self.connection_id, is_silent=False)

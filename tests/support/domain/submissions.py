@@ -33,9 +33,9 @@ def poison(monkeypatch: pytest.MonkeyPatch, key: str) -> None:
     """Every transaction with that key fails after it has written its rows."""
     real = submission._accept_in
 
-    def poisoned(tx: Any, principal: Any, candidates: Any, hooks: Any, claim: Any) -> Any:
-        outcomes = real(tx, principal, candidates, hooks, claim)
-        if any(one.key == key for one, _ in candidates):
+    def poisoned(intake: Any, tx: Any) -> Any:
+        outcomes = real(intake, tx)
+        if any(one.key == key for one in intake.submissions):
             raise ZeroDivisionError("a fault of ours")
         return outcomes
 

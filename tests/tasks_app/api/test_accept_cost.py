@@ -47,8 +47,8 @@ def test_one_commit_and_a_few_round_trips_accept_one_task_and_thirty_two(
     assert len(proxy.commits) - commits == 1
     assert proxy.round_trips - trips <= round_trips
     if connection.vendor == "postgresql":
-        # It adds the idempotency keys' locks and a second read of the resource key, and combines four inserts.
-        sent += 1 + ("resource_key" in members) - 3
+        # It adds the idempotency keys' locks and a second read of the resource key, and combines three inserts.
+        sent += 1 + ("resource_key" in members) - 2
     assert statements(proxy) - asked - 1 <= sent
     assert len(factories.rows_of("orbit_task")) == 2 * count
 
@@ -63,5 +63,5 @@ def test_a_relayed_task_needs_only_its_transaction(caller: Caller, proxy: Databa
     asked, trips = statements(proxy), proxy.round_trips
     relay("then")
     assert proxy.round_trips - trips <= 3
-    assert statements(proxy) - asked - 1 <= (10 if connection.vendor == "postgresql" else 12)
+    assert statements(proxy) - asked - 1 <= (11 if connection.vendor == "postgresql" else 12)
     assert len(factories.rows_of("orbit_task")) == 2

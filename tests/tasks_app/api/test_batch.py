@@ -172,10 +172,10 @@ def on_item(monkeypatch: pytest.MonkeyPatch, key: str, act) -> None:
     """Runs `act` before every transaction that begins with that item."""
     real = submission.accept_some
 
-    def accept_some(principal: Any, submissions: Any) -> Any:
+    def accept_some(principal: Any, submissions: Any, **options: Any) -> Any:
         if submissions[0].key == key:
             act()
-        return real(principal, submissions)
+        return real(principal, submissions, **options)
 
     monkeypatch.setattr(submission, "accept_some", accept_some)
 

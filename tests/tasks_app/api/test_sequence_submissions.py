@@ -70,8 +70,8 @@ def test_a_temporary_refusal_holds_back_the_later_items_of_its_debounce_group(te
     blocker = f.submit(tenant, queue_id=queue_id)
     accept_some = submission.accept_some
 
-    def accept_one_and_make_room(principal, submissions):
-        outcomes = accept_some(principal, submissions[:1])
+    def accept_one_and_make_room(principal, submissions, **options):
+        outcomes = accept_some(principal, submissions[:1], **options)
         f.cancel(tenant, blocker)
         return outcomes
 

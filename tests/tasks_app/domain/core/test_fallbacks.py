@@ -52,4 +52,4 @@ def test_a_bug_in_the_claim_of_a_new_task_is_logged_with_its_traceback(tenant, m
     monkeypatch.setattr(claims, "claim_alongside", Mock(side_effect=KeyError("a bug")))
 
     assert f.state(f.submit(tenant)) == TaskState.READY
-    assert logged(caplog) == [("ERROR", True)]
+    assert logged(caplog) == [("ERROR", True)] * 2  # The claim is tried again without the new task.

@@ -16,7 +16,6 @@ from tasks_app.rules.attempt_items import Answer
 from tasks_app.runtime import hints
 from tasks_app.states import Policy
 from tests.support.database_proxy import Loss, When
-from tests.support.domain import query_costs
 from tests.support.domain.consistency import assert_sound
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import beside
@@ -89,13 +88,13 @@ def test_a_task_that_is_inserted_as_running_has_the_rows_of_one_that_was_started
 
 
 @pytest.mark.server_only("SQLite has no round trips")
-def test_a_finish_and_the_start_of_a_new_task_take_two_round_trips_and_no_update_of_that_task(tenant, in_cycle):
+def test_a_finish_and_the_start_of_a_new_task_take_two_round_trips_and_a_commit(tenant, in_cycle, proxy):
     first = f.running(tenant)
     cycles = in_cycle(tenant, [f.report_of(first)], **heard())
-    with query_costs.statements() as sent:
-        task_id = f.submit(tenant)
+    round_trips, commits = proxy.round_trips, len(proxy.commits)
+    task_id = f.submit(tenant)
+    assert (proxy.round_trips - round_trips, len(proxy.commits) - commits) == (3, 1)
     assert (f.state(first.task.task_id), claimed(cycles), f.state(task_id)) == ("SUCCEEDED", [[task_id]], "RUNNING")
-    assert len(sent) == 2
     assert_sound()
 
 

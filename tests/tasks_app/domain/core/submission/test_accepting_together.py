@@ -164,7 +164,7 @@ def test_every_task_of_a_batch_is_announced_in_order_after_the_commit(tenant: Te
     [(OperationalError(1290, "read-only"), [("WARNING", False)]), (ZeroDivisionError(), [("ERROR", True)] * 3)],
 )
 def test_an_outage_is_logged_once_and_a_bug_with_every_traceback(tenant: Tenant, monkeypatch, caplog, error, logged):
-    def fail(*_):
+    def fail(*_, **__):
         raise error
 
     monkeypatch.setattr(submission, "accept_some", fail)

@@ -66,7 +66,9 @@ def reads_without_a_seek():
     return found
 
 
-@pytest.mark.parametrize("rows", [1000, pytest.param(1_000_000, marks=[pytest.mark.slow, pytest.mark.beyond_ci])])
+@pytest.mark.parametrize(
+    "rows", [1000, pytest.param(1_000_000, marks=[pytest.mark.slow, pytest.mark.beyond_ci, pytest.mark.timeout(1800)])]
+)
 def test_plans_seek_in_empty_tables_and_in_large_ones(tenant, monkeypatch, rows):
     def rows_for_each_round():
         return work_of(lambda: run_cycles(tenant, monkeypatch)) // USES
@@ -78,7 +80,8 @@ def test_plans_seek_in_empty_tables_and_in_large_ones(tenant, monkeypatch, rows)
         assert reads_without_a_seek() == []
         when_empty = rows_for_each_round()
 
-        f.backlog(f.submit(tenant, handler="foreign"), rows)
+        for _ in range(rows // 1000):  # One statement would exceed the time limit.
+            f.backlog(f.submit(tenant, handler="foreign"), 1000)
         assert_not_more(rows_for_each_round(), when_empty)
 
         analyze_tables()

@@ -284,3 +284,16 @@ async def test_a_canceled_attempt_counts_as_lost_only_after_its_lease(connection
 
 async def test_attempt_messages_get_the_load_of_the_node(connection: WorkerConnection) -> None:
     assert connection.session._attempts.load is connection._node.load
+
+
+async def test_a_tick_does_not_take_back_a_start_that_is_on_its_way_to_a_free_slot(
+    connection: WorkerConnection, commit_queues: Queues, transport: Transport
+) -> None:
+    """The task would lose its turn."""
+    offers = connection.session.offers
+    started = offer("1", state=TaskState.RUNNING)
+    started.suits_unsafe_start = True
+    offers.deliver([started])
+    offers.tick(LEASE_END - 10**9)
+    await settled()
+    assert (commit_queues.releases, transport.types[-1]) == ([], "offer")

@@ -244,7 +244,7 @@ class Offers:
         """
         if self._unsent or self._unsent.is_sending:
             self.withdraw([attempt for attempt in self._owned if _is_stale(attempt, now_us)])
-            if now_us >= self._stalls_at:
+            if now_us >= self._stalls_at and self._owned.in_slots >= self.slots:  # A free slot's task is on its way.
                 self.withdraw_withheld()
         if self._lease_lost_at is not None and now_us - self._lease_lost_at >= SILENCE_US_MAX:
             self._dispatcher.set_silent(self.connection_id, is_silent=False)

@@ -69,7 +69,8 @@ def _take(world, step, dice):
     world.ready_before_step = set(world.history.tasks_in("READY"))
     world.step_name = str(step.number)
     world.installation.advance(0.01)
-    with world.interleaving(move_others) if step.is_interleaved else nullcontext():
+    interleaving = world.interleaving(move_others) if step.is_interleaved else nullcontext()
+    with interleaving, world.awaiting_new_tasks(dice.about("cycles")):
         step.action(world, dice)
         world.installation.between()
     world.end_step()

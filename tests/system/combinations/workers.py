@@ -27,6 +27,7 @@ from orbit_sdk.worker.workflows.publishing import ChildPublisher
 from orbit_sdk.worker.workflows.steps import Steps
 from tasks_app import ids
 from tasks_app.domain.core.claims import claims
+from tasks_app.domain.core.claims.values import UnsafeStarts
 from tasks_app.domain.core.dispatch import run_cycle
 from tasks_app.domain.tenants import credentials
 from tasks_app.instants import process_now_us
@@ -120,20 +121,33 @@ class Worker:
 
     def claim(self, queue_ids):
         """Returns a new attempt from the first of the queues that has a task for this worker, or None."""
-        starter = self._messages.starter if self._starts_on_offer else None
         for queue_id in queue_ids:
-            if queue_id not in self._claimant.queue_ids:
-                continue
-            request = claims.ClaimRequest(self._claimant, (queue_id,), 1, starter=starter, free_slots=1)
-            for offer in claims.claim(request).offers:
-                self._messages.owned.add(OwnedAttempt.of(offer.task, is_delivered=True))
-                capability = self._capabilities[offer.task.handler_ref]
-                attempt = Attempt(self, decode(server_messages.offer(offer, capability, self._claimant.policy)))
-                self.attempts.append(attempt)
-                if "started" in attempt.offer:
-                    self._begin(attempt, attempt.offer["started"])
-                return attempt
+            if queue_id in self._claimant.queue_ids:
+                for offer in claims.claim(self._request(queue_id)).offers:
+                    return self._take(offer)
         return None
+
+    def claim_with(self, intake, *, is_heard):
+        """Runs the cycle that accepts the intake's tasks, and returns its attempt, or None."""
+        queue_id = next((own for own in self._claimant.queue_ids if own in dict(intake.new_work)), None)
+        if queue_id is None:
+            return None
+        starts = UnsafeStarts(limit=None, is_alive=lambda: is_heard)
+        claimed = run_cycle([], self._request(queue_id, unsafe_starts=starts), intake).claimed
+        return self._take(claimed.offers[0]) if claimed and claimed.offers else None
+
+    def _request(self, queue_id, **options):
+        starter = self._messages.starter if self._starts_on_offer else None
+        return claims.ClaimRequest(self._claimant, (queue_id,), 1, starter=starter, free_slots=1, **options)
+
+    def _take(self, offer):
+        self._messages.owned.add(OwnedAttempt.of(offer.task, is_delivered=True))
+        capability = self._capabilities[offer.task.handler_ref]
+        attempt = Attempt(self, decode(server_messages.offer(offer, capability, self._claimant.policy)))
+        self.attempts.append(attempt)
+        if "started" in attempt.offer:
+            self._begin(attempt, attempt.offer["started"])
+        return attempt
 
     def start(self, attempt):
         kept = self._kept_steps.get(attempt.task_id)
@@ -261,7 +275,7 @@ class _DirectQueue:
     def __init__(self, transaction):
         self._transaction = transaction
 
-    async def run(self, items, *, application_id):
+    async def run(self, items, *, application_id, may_wait=None):
         return self._transaction(items)
 
 

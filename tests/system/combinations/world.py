@@ -1,5 +1,6 @@
 """A project with two relays, its workers and the server's periodic jobs. None of them moves unless a step says so."""
 
+import itertools
 import traceback
 from contextlib import contextmanager
 from contextvars import Context
@@ -14,6 +15,7 @@ from orbit_sdk.contrib.django.worker.follow_ups import FollowUps
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 from orbit_sdk.errors import ConnectionLost
 from orbit_sdk.worker.handling.handlers import Handlers
+from tasks_app.domain.core.submission import submission
 from tasks_app.domain.core.sweeps import sweeps
 from tasks_app.domain.upkeep.erasure import erase_due
 from tasks_app.domain.upkeep.fairness_keys import RankWriter
@@ -212,14 +214,34 @@ class World:
         queue_ids = [self.queue_ids[name] for name in dice.sample(ready, len(ready))]
         for worker in dice.sample(self.workers, len(self.workers)):
             if attempt := worker.claim(queue_ids):
-                self.history.refresh()
-                attempt.task = self.history.tasks[attempt.task_id]
-                if attempt.context:
-                    self._on_start(attempt)
-                else:
-                    self.log(f"{worker.name} reserves {attempt.name}")
+                self._on_offer(attempt)
                 return attempt
         return None
+
+    @contextmanager
+    def awaiting_new_tasks(self, dice):
+        """Lets an idle worker's claim share some of the transactions that accept tasks in the block."""
+        numbers = itertools.count()
+
+        def run_in_cycle(intake):
+            own_dice = dice.about(next(numbers))
+            if self.workers and own_dice.chance(0.5):
+                if attempt := own_dice.choice(self.workers).claim_with(intake, is_heard=own_dice.chance(0.8)):
+                    self._on_offer(attempt)
+
+        unsubscribe = submission.subscribe(run_in_cycle)
+        try:
+            yield
+        finally:
+            unsubscribe()
+
+    def _on_offer(self, attempt):
+        self.history.refresh()
+        attempt.task = self.history.tasks[attempt.task_id]
+        if attempt.context:
+            self._on_start(attempt)
+        else:
+            self.log(f"{attempt.worker.name} reserves {attempt.name}")
 
     def start(self, attempt):
         with _busy(attempt):

@@ -228,9 +228,8 @@ class Pacer:
         self._was_idle = True
         seconds = max(self._interval, quiet_seconds) if self._is_announced() else self._poll_seconds()
         self._was_woken = self._wake_ups.wait(seconds, self._stopping)
-        if (
-            self._vain_rounds > VAIN_ROUNDS_MAX
-        ):  # Further useless wake-ups must not make the relay run rounds without a pause.
+        # Further useless wake-ups must not make the relay run rounds without a pause.
+        if self._vain_rounds > VAIN_ROUNDS_MAX:
             self._stopping.wait(self._left_of(BATCHING_SECONDS))
 
     def wait_after_work(self, *, may_have_more: bool) -> None:

@@ -16,7 +16,7 @@ from django.utils import timezone
 
 from orbit_sdk.contract import notifications
 from orbit_sdk.contract.idempotency_keys import new_outbox_key
-from orbit_sdk.contract.outbox import listening
+from orbit_sdk.contract.outbox import cadence, listening
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.models import JobLease, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import batches, entries, wakeups
@@ -97,7 +97,7 @@ def start(orbit, alias, monkeypatch):
 
     monkeypatch.setattr(listening.Announcements, "wait", watched)
     monkeypatch.setattr(listening, "OVERTAKEN_SECONDS", math.inf)
-    monkeypatch.setattr(relay, "QUIET_SECONDS", 0.1)
+    monkeypatch.setattr(cadence, "QUIET_SECONDS", 0.1)
     monkeypatch.setattr(relay, "FAILURE_SECONDS", 0.0)
     with ExitStack() as stack:
         yield start_relay
@@ -120,7 +120,7 @@ def send(alias):
 
 def slow_down(running, alias):
     send(alias)
-    eventually(lambda: running.seconds == relay.QUIET_SECONDS)
+    eventually(lambda: running.seconds == cadence.QUIET_SECONDS)
 
 
 @contextmanager
@@ -174,7 +174,7 @@ def test_a_row_that_becomes_due_prevents_slow_polls(start, alias, monkeypatch):
     with transaction.atomic():
         add(alias)
         OutboxEntry.objects.update(next_attempt_at=timezone.now() + timedelta(seconds=NEVER_SECONDS / 2))
-    monkeypatch.setattr(relay, "QUIET_SECONDS", NEVER_SECONDS)
+    monkeypatch.setattr(cadence, "QUIET_SECONDS", NEVER_SECONDS)
     running = start()
 
     send(alias)

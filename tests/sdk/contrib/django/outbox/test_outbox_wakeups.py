@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from django.db import connection, connections, transaction
 
-from orbit_sdk.contract.outbox.listening import Announcements
+from orbit_sdk.contract.outbox.listening import VAIN_ROUNDS_MAX, Announcements
 from orbit_sdk.contract.outbox.wakeups import BATCHING_SECONDS
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import batches, wakeups
@@ -176,7 +176,7 @@ def test_a_test_case_captures_only_its_own_callbacks(django_capture_on_commit_ca
 
 @with_commits
 def test_a_second_relay_takes_over_the_socket(alias: str, listener: socket.socket) -> None:
-    with closing(Announcements("default", alias)) as second:
+    with closing(Announcements(connection, wakeups.address_of(connection.settings_dict, alias), None)) as second:
         listener.close()
         second.wait(0, threading.Event())
 
@@ -195,7 +195,7 @@ def test_needless_wake_ups_cause_a_limited_number_of_polls(orbit: InMemoryOrbit,
         while len(rounds) < 10 and time.monotonic() < began + 30:
             wakeups.wake_relay_on_commit("default", alias)
 
-    assert 10 <= len(rounds) <= 1 + (time.monotonic() - began) / BATCHING_SECONDS
+    assert 10 <= len(rounds) <= 1 + VAIN_ROUNDS_MAX + (time.monotonic() - began) / BATCHING_SECONDS
 
 
 def test_the_address_identifies_the_database() -> None:

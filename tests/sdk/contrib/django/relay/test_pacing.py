@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from orbit_sdk.contract.outbox import listening
-from orbit_sdk.contract.outbox.listening import SATURATED_BATCHING_SECONDS, Pacer
+from orbit_sdk.contract.outbox.listening import SATURATED_BATCHING_SECONDS, SLOT_CHECK_SECONDS, Pacer
 from orbit_sdk.contract.outbox.wakeups import BATCHING_SECONDS
 
 INTERVAL = 1.0
@@ -44,9 +44,11 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     return simulated
 
 
-def pacer_in_round(clock: Any, woken_at: float, is_saturated: Callable[[], bool] = lambda: False) -> Pacer:
+def pacer_in_round(
+    clock: Any, woken_at: float, is_saturated: Callable[[], bool] = lambda: False, *, is_shared: bool = False
+) -> Pacer:
     wake_ups: Any = OneWakeUp(clock, woken_at)
-    pacer = Pacer(wake_ups, clock, INTERVAL, is_saturated)
+    pacer = Pacer(wake_ups, clock, INTERVAL, is_saturated, lambda: is_shared)
     pacer.begin_round()
     return pacer
 
@@ -56,9 +58,8 @@ def pacer_in_round(clock: Any, woken_at: float, is_saturated: Callable[[], bool]
     [
         pytest.param(math.inf, 0, INTERVAL, id="nothing follows"),
         pytest.param(0.03, 0, 0.03, id="a slot is free"),
-        pytest.param(0.001, 0, BATCHING_SECONDS, id="a fast stream"),
+        pytest.param(0.001, 0, 0.001, id="a fast stream"),
         pytest.param(0.03, math.inf, SATURATED_BATCHING_SECONDS, id="no slot is free"),
-        pytest.param(0.03, 0.04, 0.03 + BATCHING_SECONDS, id="a slot becomes free"),
         pytest.param(0.3, math.inf, 0.3, id="a lone task without a free slot"),
     ],
 )
@@ -68,16 +69,22 @@ def test_gathering_follows_the_slots(clock: Clock, woken_at: float, slot_free_at
     assert clock.now == pytest.approx(next_round_at)
 
 
-def test_an_entry_that_follows_a_single_one_does_not_wait(clock: Clock) -> None:
-    pacer_in_round(clock, 0.001).wait_after_work(may_have_more=False, was_single=True)
+def test_gathering_ends_soon_after_a_slot_becomes_free(clock: Clock) -> None:
+    pacer_in_round(clock, 0.03, lambda: clock.now < 0.042).wait_after_work(may_have_more=False)
 
-    assert clock.now == 0.001
+    assert 0.042 <= clock.now <= 0.042 + SLOT_CHECK_SECONDS
+
+
+def test_gathering_is_short_if_another_instance_may_have_a_free_slot(clock: Clock) -> None:
+    pacer_in_round(clock, 0.001, lambda: True, is_shared=True).wait_after_work(may_have_more=False)
+
+    assert clock.now == pytest.approx(BATCHING_SECONDS)
 
 
 def test_what_a_round_left_behind_needs_no_wake_up_and_no_slot(clock: Clock) -> None:
     pacer_in_round(clock, math.inf, lambda: True).wait_after_work(may_have_more=True)
 
-    assert clock.now == BATCHING_SECONDS
+    assert clock.now == 0
 
 
 def test_a_lone_task_just_after_a_poll_does_not_wait(clock: Clock) -> None:

@@ -11,11 +11,11 @@ from django.db import OperationalError, connection, connections
 from django.db.models.functions import Now
 
 from orbit_sdk import SubmitTask
+from orbit_sdk.contract.outbox import cadence
 from orbit_sdk.contract.outbox.listening import Pacer
 from orbit_sdk.contract.outbox.wakeups import IS_SUPPORTED, Listener
 from orbit_sdk.contrib.django.models import JobLease
 from orbit_sdk.contrib.django.outbox import entries
-from orbit_sdk.contrib.django.relay import relay
 from orbit_sdk.contrib.django.relay.relay import Relay
 from orbit_sdk.contrib.django.sharing.leases import SharedJobLease, job_name
 from orbit_sdk.contrib.django.worker.polling import in_turn
@@ -153,7 +153,7 @@ def test_a_standby_leaves_the_wake_ups_to_a_holder_on_its_machine_until_that_sto
     of_holder, of_standby = Listener(address), Listener(address)
     assert of_standby.listen()
 
-    with closing(relay.Turns(joined(), of_holder)) as holder, closing(relay.Turns(joined(), of_standby)) as standby:
+    with closing(cadence.Turns(joined(), of_holder)) as holder, closing(cadence.Turns(joined(), of_standby)) as standby:
         assert not standby.wait_for_turn(threading.Event())
         assert of_holder.listen()
         holder.close()
@@ -161,10 +161,10 @@ def test_a_standby_leaves_the_wake_ups_to_a_holder_on_its_machine_until_that_sto
 
 
 def test_a_standby_on_another_machine_leaves_a_stream_to_the_holder(monkeypatch):
-    monkeypatch.setattr(relay, "STREAM_SECONDS", TERM.total_seconds())
+    monkeypatch.setattr(cadence, "STREAM_SECONDS", TERM.total_seconds())
     JobLease.objects.create(job="relay:", holder="elsewhere:1:a", renewed_at=Now())
     wake_ups = Mock(wait=Mock(side_effect=[True] * 5 + [False]))
-    standby = relay.Turns(joined(), wake_ups)
+    standby = cadence.Turns(joined(), wake_ups)
 
     assert [standby.wait_for_turn(threading.Event()) for _ in range(5)] == [True] * 4 + [False]
 

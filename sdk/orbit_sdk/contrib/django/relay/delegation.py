@@ -106,7 +106,7 @@ def _log_handover(reason: str) -> None:
 
 
 def _source_of(database: BaseDatabaseWrapper, destination: str) -> Source | None:
-    """Describe the outbox, or return None if only this process can interpret its times."""
+    """Describe the outbox, or return None if only this process can find it, or interpret its times."""
     name, search_path, time_zone = str(database.settings_dict["NAME"]), None, None
     quote = database.ops.quote_name
     if database.vendor == "postgresql":
@@ -121,7 +121,7 @@ def _source_of(database: BaseDatabaseWrapper, destination: str) -> Source | None
     else:
         container = "`" + name.replace("`", "``") + "`"
         time_zone = database.timezone_name if settings.USE_TZ else settings.TIME_ZONE
-        if not time_zone:
+        if not time_zone or not _is_in_database(database, name):
             return None
     return Source(
         database=name,
@@ -132,3 +132,11 @@ def _source_of(database: BaseDatabaseWrapper, destination: str) -> Source | None
         address=address_of(database.settings_dict, destination),
         channel=channel_of(destination) if uses_notifications(database) else None,
     )
+
+
+def _is_in_database(database: BaseDatabaseWrapper, name: str) -> bool:
+    """On MariaDB and MySQL, OPTIONS can select another database than NAME, whose outbox is then not this project's."""
+    with database.cursor() as cursor:
+        cursor.execute("SELECT DATABASE()")
+        (current,) = cursor.fetchone()
+    return str(current).lower() == name.lower()  # A server may convert names to lower case.

@@ -46,6 +46,7 @@ from tasks_app.runtime.readiness import DatabaseHeld
 
 logger = logging.getLogger(__name__)
 STANDBY_CHECK_SECONDS = 10.0  # how often a standby checks that it could take over
+SIZE_SECONDS = 1.0  # how often the size of a busy outbox is read
 
 
 class TermEnded(Exception):
@@ -193,17 +194,33 @@ class _LeaseOfProject:
 
 
 class SharedTable(OutboxTable):
-    """An outbox that Orbit's transactions can write to."""
+    """An outbox that Orbit's transactions can write to.
+
+    PostgreSQL keeps the plan of a prepared statement until the table is analyzed, and a plan for a nearly empty table
+    may read all of it. So the statements are prepared again whenever the table has doubled.
+    """
 
     def __init__(self, connection: BaseDatabaseWrapper, source: Source) -> None:
         super().__init__(lambda: connection, source.destination)
         self.source = source
         self._marked: set[int] = set()  # the entries that a committed transaction has marked as sent
+        self._size_bits = 0  # the logarithm of the table's size
+        self._size_expires_at = -math.inf
+        self._has_backlog = False
 
     def as_frequent(self, statement: str) -> str:
-        return dialect.Preparable(statement)
+        return dialect.Preparable(f"{statement} /* size {self._size_bits} */")
+
+    def _read_size(self) -> None:
+        if self.connection.vendor == "postgresql":
+            ((size,),) = self.execute("SELECT pg_relation_size(%s::regclass)", self.source.table)
+            self._size_bits = size.bit_length()
+        self._size_expires_at = time.monotonic() + SIZE_SECONDS
 
     def marker(self, rows: Sequence[Row]) -> OnAccept:
+        had_backlog, self._has_backlog = self._has_backlog, len(rows) >= BATCH_ENTRIES_MAX
+        if self._has_backlog and not had_backlog:  # Any number of entries may have arrived at once.
+            self._read_size()
         entry_ids = {str(row.members["key"]): row.entry_id for row in rows if row.entry_id is not None}
         return partial(self._mark_as_sent, entry_ids, self.timestamp())
 
@@ -229,13 +246,15 @@ class SharedTable(OutboxTable):
                 ledger.tx.after_commit(lambda: self._marked.update(sent))
 
         ledger.also(ledger.tx.dialect.lock_for_writes_or_fail(table), ())
-        ledger.also(dialect.Preparable(update), params, on_count=note_count)
+        ledger.also(self.as_frequent(update), params, on_count=note_count)
 
     def record_outcomes(self, changes: Mapping[int, Changes], *, tombstones: Collection[int]) -> None:
         marked, self._marked = self._marked, set()
         remaining = {entry_id: change for entry_id, change in changes.items() if entry_id not in marked}
         if remaining:
             super().record_outcomes(remaining, tombstones=tombstones)
+        if time.monotonic() >= self._size_expires_at:  # Here it does not delay a lone task.
+            self._read_size()
 
 
 class _OrbitOfProject(LocalOrbit):

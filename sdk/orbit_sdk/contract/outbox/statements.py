@@ -134,7 +134,8 @@ def update_unlocked(
     unlocked = f"SELECT id AS unlocked_id FROM {rows} LIMIT {count:d} FOR UPDATE SKIP LOCKED"
     if database.vendor == "mysql":
         return f"UPDATE ({unlocked}) unlocked STRAIGHT_JOIN {table} ON id = unlocked_id SET {assignments}"
-    return f"UPDATE {table} SET {assignments} WHERE id IN ({unlocked})"
+    # With IN, a plan for an empty table may repeat the subquery for each row. An array is built once.
+    return f"UPDATE {table} SET {assignments} WHERE id = ANY(ARRAY({unlocked}))"
 
 
 def in_order_of_update(database: Any, new_values: list[Any], ids: list[int]) -> list[Any]:

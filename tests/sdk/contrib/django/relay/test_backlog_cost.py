@@ -19,12 +19,12 @@ BACKLOG = 6000
 ROWS_MAX = 400  # for one batch
 
 
-def insert(state: str, *, task_id: str = "", keys: int = 1) -> None:
+def insert(state: str, *, task_id: str = "", keys: int = 1, count: int = BACKLOG) -> None:
     connection.cursor().execute(
         f"INSERT INTO {TABLE} (key, key_digest, request, state, task_id, fairness_hash, attempts, error_code,"
         " error_message, next_attempt_at, created_at, updated_at)"
         f" SELECT n, '{state}' || n, %s, '{state}', %s, mod(n, {keys}), 0, '', '', now(), now(), now()"
-        f" FROM generate_series(1, {BACKLOG}) n",
+        f" FROM generate_series(1, {count}) n",
         [encode_request(SubmitTask("work", "h", None)), task_id],
     )
 

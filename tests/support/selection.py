@@ -29,6 +29,7 @@ COMBINATIONS = "tests/system/combinations/test_combinations_model.py"
 SLOW_IN_CI_ON_EACH_ENGINE = (
     "tests/system/faults/test_killed_worker.py::test_the_reserve_of_a_killed_worker_returns_to_the_queue",
     "tests/releases/test_upgrades.py",
+    "tests/sdk/contrib/django/relay/test_delegation.py::test_entries_are_marked_as_sent",
     *(f"{COMBINATIONS}::test_combined_features_keep_the_rules[{seed}]" for seed in (22, 32, 34)),
 )
 # The slow tests that CI runs on their main engine, unless they have the marker `beyond_ci`.
@@ -43,6 +44,7 @@ SLOW_IN_CI = (
     *(
         "tests/releases/",
         "tests/guides/",
+        "tests/sdk/contrib/django/relay/test_delegation.py",
         COMBINATIONS,
         "tests/system/deploy/test_restarts.py",
         "tests/system/test_node_worker.py",

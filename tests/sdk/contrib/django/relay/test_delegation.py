@@ -26,12 +26,12 @@ pytestmark = [
     pytest.mark.server_only("on SQLite, the project sends its outbox"),
 ]
 IS_POSTGRESQL = engine.chosen_engine() == engine.POSTGRESQL
-SCHEMA = '"Our shop".' if IS_POSTGRESQL else ""
+SCHEMA = '"Our 100% shop".' if IS_POSTGRESQL else ""
 ENTRIES = f"{SCHEMA}orbit_outbox_outboxentry"
 HANDOVER = "This process sends the outbox for now"
 # The server drops these options, so they tell the project's sessions from its own.
 if IS_POSTGRESQL:
-    OPTIONS = {"options": r'-c search_path="Our\ shop" -c lock_timeout=1h'}
+    OPTIONS = {"options": r'-c search_path="Our\ 100%\ shop" -c lock_timeout=1h'}
     IS_PROJECT, TRANSACTION = "current_setting('lock_timeout') = '1h'", "txid_current()"
 else:
     OPTIONS = {"init_command": "SET @is_project = 1"}
@@ -287,6 +287,7 @@ def test_old_entries_are_deleted_through_the_orm(shop):
     assert shop.wait(lambda: shop.runs("deleted")) == ["old"]
 
 
+@pytest.mark.beyond_ci
 def test_each_alias_is_sent_by_its_own_server_unless_that_has_no_relay(shop):
     shop.enqueue("report", backend="reports")
     without_relay = shop.start("without_relay", "--backend", "reports", "--no-relay")
@@ -321,6 +322,7 @@ def test_the_project_sends_while_the_server_cannot(shop):
     assert shop.runs("fallback") == ["0"]
 
 
+@pytest.mark.beyond_ci
 def test_nothing_is_sent_while_the_database_is_a_copy(shop):
     table = f"{SCHEMA}orbit_outbox_projectdatabase"
     ((original,),) = shop.rows(f"SELECT fingerprint FROM {table}")

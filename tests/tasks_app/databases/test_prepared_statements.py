@@ -69,12 +69,16 @@ def reads_without_a_seek():
 @pytest.mark.parametrize(
     "rows", [1000, pytest.param(1_000_000, marks=[pytest.mark.slow, pytest.mark.beyond_ci, pytest.mark.timeout(1800)])]
 )
-def test_plans_seek_in_empty_tables_and_in_large_ones(tenant, monkeypatch, rows):
+@pytest.mark.parametrize("finished", [None, 1, 20], ids=lambda count: f"analyzed with {count} tasks")
+def test_plans_seek_in_empty_tables_and_in_large_ones(tenant, monkeypatch, rows, finished):
     def rows_for_each_round():
         return work_of(lambda: run_cycles(tenant, monkeypatch)) // USES
 
     with without_statistics():
-        f.finish(f.running(tenant))
+        for _ in range(finished or 1):
+            f.finish(f.running(tenant))
+        if finished:
+            analyze_tables()
         run_cycles(tenant, monkeypatch)
         assert len(statements_in_session()) > 15
         assert reads_without_a_seek() == []

@@ -259,6 +259,8 @@ def test_after_a_lost_answer_only_a_committed_claim_is_offered(tenant, in_cycle,
     proxy.lose(Loss(when, linger_seconds=0.2))
     task_id = f.submit(tenant)
     assert (f.state(task_id), claimed(cycles)) == (("RUNNING", [[task_id]]) if when is When.AFTER else ("READY", [[]]))
+    if cycles[0].results[0].answer is Answer.LOCKED:  # The lost transaction lingered, so the server repeats the finish.
+        f.finish(first)
     assert (f.state(first.task.task_id), Task.objects.filter(finished_at=None).count()) == ("SUCCEEDED", 1)
     assert_sound()
 

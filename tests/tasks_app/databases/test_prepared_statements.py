@@ -12,7 +12,7 @@ from tasks_app.domain.core.dispatch import run_cycle
 from tasks_app.domain.core.submission import submission
 from tasks_app.errors import QueueFull
 from tests.support.domain.query_costs import assert_not_more, work_of
-from tests.support.domain.table_statistics import analyze_tables, without_statistics
+from tests.support.domain.table_statistics import GROWING_TABLES, analyze_tables, without_statistics
 from tests.support.plans import explain
 from tests.tasks_app import factories as f
 
@@ -57,11 +57,13 @@ def run_cycles(tenant, monkeypatch):
 
 
 def reads_without_a_seek():
+    """Other tables, such as that of the queues, grow slowly enough for ANALYZE to renew their plans."""
     first_columns = dict(ask("SELECT indexrelid::regclass::text, pg_get_indexdef(indexrelid, 1, true) FROM pg_index"))
     found = []
     for name, count, sql in statements_in_session():
         for step in explain(f"EXECUTE {name}({', '.join(['NULL'] * count)})" if count else f"EXECUTE {name}", None):
-            if step["table"] and (step["key"] is None or first_columns[step["key"]] not in str(step["ref"])):
+            is_seek = step["key"] is not None and first_columns[step["key"]] in str(step["ref"])
+            if step["table"] in GROWING_TABLES and not is_seek:
                 found.append((step["table"], step["key"], sql))
     return found
 

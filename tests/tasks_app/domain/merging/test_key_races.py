@@ -125,10 +125,10 @@ def test_a_submit_gets_the_receipt_of_its_key_that_filled_the_queue_between_two_
     tenant: Tenant, monkeypatch: pytest.MonkeyPatch
 ):
     f.change_queue(tenant, max_unfinished=1)
-    send_together, first = Tx.queries, []
+    send_together, first = Tx._read, []
 
-    def let_the_other_call_commit_after_the_keys_are_read(tx: Tx, *queries: Any) -> list[Any]:
-        monkeypatch.setattr(Tx, "queries", send_together)
+    def let_the_other_call_commit_after_the_keys_are_read(tx: Tx, queries: Any) -> list[Any]:
+        monkeypatch.setattr(Tx, "_read", send_together)
         results = []
         for sql, params in queries:
             results.append(tx.rows(sql, params))
@@ -136,7 +136,7 @@ def test_a_submit_gets_the_receipt_of_its_key_that_filled_the_queue_between_two_
                 first.append(beside(partial(f.submit, tenant, key="k")).result())
         return results
 
-    monkeypatch.setattr(Tx, "queries", let_the_other_call_commit_after_the_keys_are_read)
+    monkeypatch.setattr(Tx, "_read", let_the_other_call_commit_after_the_keys_are_read)
     receipt = f.accept(tenant, key="k").receipt
     assert ([receipt.task_id], receipt.deduplicated) == (first, True)
 

@@ -35,6 +35,7 @@ STEADY_RESERVE = {
     "WAIT_SECONDS_MAX": 600,
     "SUSPENSION_SECONDS": 600,
 }
+NOT_WITHHELD = {"attempt_timeout_ms": 600_000}  # Plain tasks would wait in the server, and never reach the reserve.
 BUSY_WORKER = str(Path(__file__).with_name("busy_worker.py"))
 
 
@@ -108,7 +109,7 @@ def run_and_kill_worker(orbit: OrbitClient, node: RunningOrbit, queue: str, fold
 def test_a_killed_worker_loses_no_more_tasks_than_it_had_slots(
     orbit: OrbitClient, queue: str, node: RunningOrbit, tmp_path: Path, retry: RetryPolicy, lost_state: str
 ) -> None:
-    submit(orbit, backlog(queue, retry=retry))
+    submit(orbit, backlog(queue, retry=retry, **NOT_WITHHELD))
 
     run_and_kill_worker(orbit, node, queue, tmp_path)
 
@@ -133,7 +134,7 @@ def test_safe_tasks_that_a_killed_worker_started_ahead_succeed(
 def test_a_reserve_behind_a_long_task_goes_to_an_idle_worker(
     orbit: OrbitClient, queue: str, sent: list[dict[str, Any]], retry: RetryPolicy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    submit(orbit, backlog(queue, retry=retry))
+    submit(orbit, backlog(queue, retry=retry, **(NOT_WITHHELD if retry == RetryPolicy() else {})))
     is_blocked, may_end = threading.Event(), threading.Event()
 
     def block_in_front_of_a_reserve(ctx: Context, payload: Any) -> None:

@@ -266,7 +266,7 @@ def _submission(app: Celery, message: Message, queue: str, key: str) -> SubmitTa
 def _with_options(base: SubmitTask, task: Task, message: Message) -> SubmitTask:
     """Apply the task's options, and check the result. The task keeps the latest one that can serve its next call."""
     sources = (base, option_sources(task))
-    latest: tuple[object, SubmitTask] | None = vars(task).get("_orbit_template")
+    latest: tuple[object, SubmitTask] | None = vars(task).get("orbit_latest_template")
     if latest is not None and latest[0] == sources:
         return latest[1]
     options = submission_options(task)
@@ -277,7 +277,7 @@ def _with_options(base: SubmitTask, task: Task, message: Message) -> SubmitTask:
         template = options.apply(base, (), {})
     check_submission(template)
     if not options.depends_on_arguments and base.available_at is None:  # A start time is checked against the clock.
-        vars(task)["_orbit_template"] = sources, template
+        vars(task)["orbit_latest_template"] = sources, template
     return template
 
 

@@ -34,6 +34,7 @@ from tasks_app.contract.outbox.rows import Answer, Row, Sender, Status
 from tasks_app.contract.outbox.statements import Changes
 from tasks_app.contract.outbox.table import UNCANCELED, OutboxTable
 from tasks_app.databases import dialect
+from tasks_app.databases.backend import backend_of
 from tasks_app.databases.pool import POOL_SETTING, borrow_for
 from tasks_app.databases.transactions import DATABASE
 from tasks_app.domain.audit import Actor
@@ -212,8 +213,8 @@ class SharedTable(OutboxTable):
         return dialect.Preparable(f"{statement} /* size {self._size_bits} */")
 
     def _read_size(self) -> None:
-        if self.connection.vendor == "postgresql":
-            ((size,),) = self.execute("SELECT pg_relation_size(%s::regclass)", self.source.table)
+        if sql := backend_of(self.connection).dialect.table_bytes_sql:
+            ((size,),) = self.execute(sql, self.source.table)
             self._size_bits = size.bit_length()
         self._size_expires_at = time.monotonic() + SIZE_SECONDS
 

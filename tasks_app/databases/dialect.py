@@ -42,6 +42,7 @@ class Packet(str):
 class Dialect(ABC):
     needs_bookmarks = False  # whether dead rows can pile up in an index (see `bookmarks.py`)
     has_correlated_ranges = True  # whether a subquery seeks to `column > outer.value`, instead of filtering by it
+    table_bytes_sql: str | None = None  # selects the size of a named table, on an engine that keeps plans
 
     @property
     @abstractmethod

@@ -19,6 +19,7 @@ class PostgreSQLDialect(Dialect):
     seeks_among_nulls = True  # NULL entries have their own index.
     ordered_join = "JOIN"  # PostgreSQL cannot be told which table to read first.
     digest_type = "bytea"
+    table_bytes_sql = "SELECT pg_relation_size(%s::regclass)"
 
     def for_update(self, *, skip_locked: bool = False) -> str:
         return " FOR UPDATE SKIP LOCKED" if skip_locked else " FOR UPDATE"

@@ -151,7 +151,7 @@ class Project:
 
 
 class _LeaseOfProject:
-    """Stands in for the relay's lease, which the project's process has."""
+    """A proxy for the relay's lease, which the project's process holds."""
 
     def __init__(self, project: Project) -> None:
         self._project = project

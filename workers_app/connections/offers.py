@@ -4,7 +4,7 @@ The `Dispatcher` runs the claims that the scheduler allows, and passes their tas
 `OfferQueue` until the worker can take them. A claim either starts a task at once, or makes a *reservation*, which the
 worker must then `start`. The worker's *reserve* is unrelated: it is the room for prefetched tasks beyond its slots.
 
-An unsafe start is made for a free slot if the worker is heard during the claim, and otherwise only in a backlog of
+An unsafe start is made for a free slot if the worker answers during the claim, and otherwise only in a backlog of
 short tasks. If the worker dies before the offer is sent, the task cannot have run, and is queued again instead of
 becoming UNKNOWN.
 """

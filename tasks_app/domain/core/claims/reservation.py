@@ -2,7 +2,7 @@
 
 If the request has a `starter`, the claim also starts the tasks where it can, which saves the worker a round trip.
 If the offer is then lost, a task that is safe to repeat is retried, but any other becomes UNKNOWN without having run.
-For a free slot of a worker that has just been heard, that risk is the same as after its own `start`. Other unsafe
+For a free slot of a worker that has just answered, that risk is the same as after its own `start`. Other unsafe
 starts keep slots busy in a backlog of short tasks, and their number is limited (docs/internals/decisions/dispatch.md).
 """
 

@@ -57,7 +57,7 @@ def cap_urgent(candidates: Sequence[Candidate], urgent_limit: int) -> list[Candi
 class UnsafeStarts:
     """Lets one claim make unsafe starts: for free slots once the worker `is_alive`, and otherwise up to `limit`.
 
-    `is_alive` says whether the worker has been heard for this claim. It never waits.
+    `is_alive` says whether the worker has sent a message during this claim. It never waits.
 
     `tasks` collects every admitted task, even if its transaction is rolled back or its COMMIT gets no reply. Such a
     task may be RUNNING although no worker gets it, and would become UNKNOWN when its lease expires. So the caller must

@@ -25,7 +25,7 @@ DUE_SOON_US = 1_000_000  # A task that is due within this time gets a hint. Late
 # For this long after a notification, the process sends no other. A notified server keeps polling for longer than that,
 # so it also finds the events that were not announced.
 SILENCE_SECONDS: Final = 0.5
-WORK_SILENCE_SECONDS: Final = 0.1  # the average interval between announcements of ready tasks
+WORK_SILENCE_SECONDS: Final = 0.02  # the average interval between announcements of ready tasks
 WORK_BURST_SECONDS: Final = 4 * WORK_SILENCE_SECONDS  # A few tasks in quick succession are each announced.
 
 

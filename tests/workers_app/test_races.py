@@ -27,9 +27,9 @@ def after(*outcomes: ClaimOutcome, expected_work: bool = True) -> Races:
 
 @pytest.mark.parametrize(
     ("outcomes", "polls"),
-    [([], 60), ([LOST], 30), ([LOST] * 100, 12), ([LOST] * 100 + [WON] * 4, 60), ([WON] * 100 + [LOST], 30)],
+    [([], 60), ([LOST], 30), ([LOST] * 100, 12), ([LOST] * 100 + [WON], 60), ([WON] * 100 + [LOST], 30)],
 )
-def test_lost_races_lengthen_the_pause_and_won_ones_shorten_it(outcomes, polls):
+def test_lost_races_lengthen_the_pause_and_a_won_one_ends_it(outcomes, polls):
     assert polls_in_60_ticks(after(*outcomes)) == polls
 
 

@@ -157,7 +157,8 @@ class SilentWorkerFilter:
 class Races:
     """Keeps, for each connection, the number of ticks between two reads of the event tail.
 
-    A lost race adds a tick, and a successful claim removes one. The server uses the shortest of these intervals,
+    A lost race adds a tick. A successful claim resets the interval, so that the last winner also reads at each
+    notification, and takes a stream's tasks until its slots are full. The server uses the shortest of these intervals,
     because that connection's queues may have no other server.
     """
 
@@ -176,7 +177,7 @@ class Races:
         if ticks is None:  # The connection has closed meanwhile.
             return
         if outcome.offers:
-            self._ticks_per_poll[connection_id] = max(1, ticks - 1)
+            self._ticks_per_poll[connection_id] = 1
         elif expected_work and outcome.reason is EmptyReason.NO_WORK:
             self._ticks_per_poll[connection_id] = min(TICKS_PER_POLL_MAX, ticks + 1)
 

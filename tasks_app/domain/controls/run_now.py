@@ -28,7 +28,7 @@ from tasks_app.domain.sequences import sequences
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.domain.workflows import waits
 from tasks_app.errors import FailedPrecondition, NotFound, OrbitError, PermissionDenied, RevisionConflict
-from tasks_app.instants import US_PER_MS, US_PER_SECOND, format_rfc3339, from_datetime, to_datetime
+from tasks_app.instants import US_PER_MS, US_PER_SECOND, format_rfc3339, to_datetime
 from tasks_app.models import Handler, Queue, Task
 from tasks_app.states import NOT_STARTED, Lane, TaskState
 
@@ -86,9 +86,9 @@ def _make_due(ledger: Ledger, row: rows.TaskRow, revision: int, reason: str | No
         return
     # A workflow's wait cannot be cut short. If its end has already passed, a worker or Orbit is holding the task back,
     # and that cannot be overridden either.
-    wait = waits.current(row) if row.attempts else None
+    wait = waits.current(ledger.tx, row) if row.attempts else None
     if wait is not None:
-        is_already_due = wait.until is not None and from_datetime(wait.until) <= now_us
+        is_already_due = wait.until is not None and wait.until <= now_us
         raise rows.wrong_state(row, "cannot be run now", _ALREADY_DUE if is_already_due else _WORKFLOW_WAIT)
     data = {"attempt": row.attempts + 1, "was_due_at": format_rfc3339(row.available_at)}
     ledger.note(row, changes={"available_at": now_us})

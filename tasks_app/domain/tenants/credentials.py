@@ -226,7 +226,7 @@ def principal_query(tx: Tx, credential_id: str) -> Query:
 
 
 def _token_query(tx: Tx, token: str) -> Query:
-    return _PRINCIPAL.format(now=tx.now_sql, which="c.token_digest"), [token_digest(token)]
+    return Preparable(_PRINCIPAL.format(now=tx.now_sql, which="c.token_digest")), [token_digest(token)]
 
 
 def _operator_query(tx: Tx, namespace_id: str) -> Query:

@@ -104,13 +104,13 @@ def _wake(tx: Tx, *, parent_id: str) -> None:
     if row is None:
         return
     ledger = Ledger(tx)
-    wait = waits.current(row)
+    wait = waits.current(tx, row)
     next_child_id = None
     if wait is not None and wait.child_id is not None:
         next_child_id = waits.last_unfinished_child(tx, parent_id, up_to=wait.child_id)
         if next_child_id is None:
             waits.wake(ledger, row)
-    ledger.also("UPDATE orbit_wait SET child_id = %s WHERE task_id = %s", [next_child_id, parent_id])
+    waits.watch_child(ledger, parent_id, next_child_id)
     ledger.flush()
     crash_points.point("children.before_commit")
 

@@ -95,7 +95,7 @@ def _deliver(ledger: Ledger, row: TaskRow, name: str, payload: str) -> None:
     task_steps = steps.load(ledger.tx, [(row, step_name)])[row.task_id]
     if step_name in task_steps.steps:
         raise AlreadyExists.about("name", "was already sent", "the task has already received this signal")
-    wait = waits.current(row)
+    wait = waits.current(ledger.tx, row)
     is_awaited = wait is not None and name in json.loads(wait.signals)
     added_bytes = step_entry_bytes(step_name, steps.result_bytes(payload))
     totals = task_steps.totals

@@ -17,6 +17,7 @@ from typing import Any
 
 from tasks_app import ids
 from tasks_app.databases import crash_points
+from tasks_app.databases.dialect import Preparable
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.core.ledger import restored
 from tasks_app.domain.core.ledger.transitions import Ledger
@@ -367,7 +368,7 @@ def _task_changes(tx: Tx, row: TaskRow, status: Steps) -> dict[str, Any]:
 
 
 def _handler_variant(tx: Tx, handler_ref: int, *, with_steps: bool) -> int:
-    find = (
+    find = Preparable(
         "SELECT other.handler_ref FROM orbit_handler one JOIN orbit_handler other"
         " ON other.namespace_id = one.namespace_id AND other.handler = one.handler"
         " AND other.handler_version = one.handler_version AND other.with_steps = %s WHERE one.handler_ref = %s"

@@ -12,10 +12,10 @@ The row in `orbit_wait` outlasts the wait, so it counts only while its `attempt`
 
 import json
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from tasks_app import models
 from tasks_app.databases import dialect
+from tasks_app.databases.dialect import Preparable
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.core.ledger.transitions import Ledger
 from tasks_app.domain.core.records.rows import TaskRow
@@ -30,6 +30,12 @@ from tasks_app.states import EventType, Lane, Steps, TaskState
 
 IDLE_RESTARTS_FREE: Final = 5  # A task is throttled after this many restarts without progress.
 _COLUMNS = ("task_id", "attempt", "until", "signals", "child_id")
+
+
+class StoredWait(NamedTuple):
+    until: int | None
+    signals: str  # a JSON list of names
+    child_id: str | None
 
 
 def suspend(ledger: Ledger, row: TaskRow, item: FinishItem) -> None:
@@ -141,17 +147,23 @@ def ignore_children(ledger: Ledger, row: TaskRow, until: int) -> None:
 
     A cancel's first pass uses this, so that canceling the children does not wake a parent before the second pass.
     """
-    wait = current(row) if row.attempts else None
+    wait = current(ledger.tx, row) if row.attempts else None
     if wait is not None and wait.child_id is not None:
-        ledger.also("UPDATE orbit_wait SET child_id = NULL WHERE task_id = %s", [row.task_id])
+        watch_child(ledger, row.task_id, None)
         ledger.note(row, changes={"available_at": min(row.available_at, until)})
 
 
-def current(row: TaskRow) -> models.Wait | None:
+def watch_child(ledger: Ledger, parent_id: str, child_id: str | None) -> None:
+    ledger.also(Preparable("UPDATE orbit_wait SET child_id = %s WHERE task_id = %s"), [child_id, parent_id])
+
+
+def current(tx: Tx, row: TaskRow) -> StoredWait | None:
     """Returns a locked task's wait. A retry or a snooze, in the lane BACK_OFF, is not one."""
     if row.state is not TaskState.SCHEDULED or row.lane == Lane.BACK_OFF:
         return None
-    return models.Wait.objects.filter(task_id=row.task_id, attempt=row.attempts).first()
+    sql = Preparable("SELECT until, signals, child_id FROM orbit_wait WHERE task_id = %s AND attempt = %s")
+    stored = tx.row(sql, [row.task_id, row.attempts])
+    return None if stored is None else StoredWait(*stored)
 
 
 def last_unfinished_child(tx: Tx, parent_id: str, up_to: str = "~") -> str | None:

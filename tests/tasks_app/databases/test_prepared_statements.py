@@ -1,15 +1,19 @@
 """A direct connection to PostgreSQL prepares the statements of a cycle, whose plans suit a table of any size."""
 
 from datetime import UTC, datetime
+from functools import partial
 
 import pytest
 from django.db import connection
 
 from tasks_app.databases.dialect import Preparable
 from tasks_app.databases.postgresql import prepared
+from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.core.claims.values import UnsafeStarts
 from tasks_app.domain.core.dispatch import run_cycle
 from tasks_app.domain.core.submission import submission
+from tasks_app.domain.tenants.credentials import authenticate
+from tasks_app.domain.workflows import children
 from tasks_app.errors import QueueFull
 from tests.support.domain.query_costs import assert_not_more, work_of
 from tests.support.domain.table_statistics import GROWING_TABLES, analyze_tables, without_statistics
@@ -56,6 +60,22 @@ def run_cycles(tenant, monkeypatch):
             cycle()
 
 
+def run_families(tenant):
+    """Parents wait for their children, and are woken."""
+    for _ in range(USES):
+        parent = f.running(tenant)
+        f.step(parent, "first", result="1")
+        for _ in range(3):
+            f.submit_child(tenant, parent)
+        f.wait(parent, children=True)
+        for child in f.run_all(tenant, 3):
+            f.finish(child)
+        run_transaction(partial(children._wake, parent_id=parent.task.task_id))
+        assert f.state(parent) == "READY"
+        f.cancel(tenant, parent)
+        assert authenticate(tenant.token).namespace_id == tenant.namespace_id
+
+
 def reads_without_a_seek():
     """Other tables, such as that of the queues, grow slowly enough for ANALYZE to renew their plans."""
     first_columns = dict(ask("SELECT indexrelid::regclass::text, pg_get_indexdef(indexrelid, 1, true) FROM pg_index"))
@@ -73,15 +93,19 @@ def reads_without_a_seek():
 )
 @pytest.mark.parametrize("finished", [None, 1, 20], ids=lambda count: f"analyzed with {count} tasks")
 def test_plans_seek_in_empty_tables_and_in_large_ones(tenant, monkeypatch, rows, finished):
+    def run_all():
+        run_families(tenant)
+        run_cycles(tenant, monkeypatch)
+
     def rows_for_each_round():
-        return work_of(lambda: run_cycles(tenant, monkeypatch)) // USES
+        return work_of(run_all) // USES
 
     with without_statistics():
         for _ in range(finished or 1):
             f.finish(f.running(tenant))
         if finished:
             analyze_tables()
-        run_cycles(tenant, monkeypatch)
+        run_all()
         assert len(statements_in_session()) > 15
         assert reads_without_a_seek() == []
         when_empty = rows_for_each_round()

@@ -15,13 +15,14 @@ import sys
 import tempfile
 import time
 from collections import Counter, deque
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import NamedTuple
 
 from tests.support.databases import connect, private_database
 from tests.support.server import ROOT, free_port
 from tests.support.waiting import eventually
+from tests.system.faults.acts import send_signal
 from tests.system.faults.restarted import journal
 
 SECONDS = 180.0
@@ -104,7 +105,7 @@ class Deployment(ExitStack):
                 [sys.executable, *arguments], cwd=self._folder, env=environ, stdout=log, stderr=log
             )
         self._processes[name] = self.enter_context(process)
-        self.callback(_send, process, signal.SIGKILL, to_children=True)
+        self.callback(send_signal, process, signal.SIGKILL, to_children=True)
 
     def _start_copy(self) -> str:
         name = next(self._names)
@@ -125,7 +126,7 @@ class Deployment(ExitStack):
 
     def _stop(self, name: str, stop: Stop) -> None:
         for _ in range(stop.signals):
-            _send(self._processes[name], signal.SIGTERM, to_children=stop.reaches_children)
+            send_signal(self._processes[name], signal.SIGTERM, to_children=stop.reaches_children)
             time.sleep(0.02)  # The kernel merges signals that are pending together.
         self._await_exit(name)
         assert not self._unfinished(name), f"{stop} of {name} interrupted {self._unfinished(name)}"
@@ -152,22 +153,6 @@ class Deployment(ExitStack):
             cursor = connection.cursor()
             cursor.execute(query)
             return list(cursor.fetchall())
-
-
-def _send(process: subprocess.Popen[bytes], number: int, *, to_children: bool) -> None:
-    if process.poll() is None:
-        for pid in _with_descendants(process.pid) if to_children else [process.pid]:
-            with suppress(ProcessLookupError):
-                os.kill(pid, number)
-
-
-def _with_descendants(pid: int) -> list[int]:
-    children: list[str] = []
-    with suppress(FileNotFoundError, ProcessLookupError):  # The process has exited.
-        for thread in Path(f"/proc/{pid}/task").iterdir():
-            with suppress(FileNotFoundError, ProcessLookupError):  # Only this thread has.
-                children += (thread / "children").read_text().split()
-    return [pid, *(descendant for child in children for descendant in _with_descendants(int(child)))]
 
 
 def main() -> int:

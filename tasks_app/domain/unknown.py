@@ -20,6 +20,7 @@ from typing import Any, Final
 from django.db.models import Case, Exists, F, FilteredRelation, OuterRef, Q, When
 
 from tasks_app.contract.limits import NO_SUCH_TASK
+from tasks_app.contract.tag_index import NOT_ENDED
 from tasks_app.databases import crash_points
 from tasks_app.databases.index_hints import using_index, with_ids
 from tasks_app.databases.transactions import Tx, database_now_us, run_idempotent_transaction
@@ -142,7 +143,7 @@ def open_incidents(namespace_ids: Iterable[str]) -> list[Incident]:
 def unknown_tasks(namespace_id: str, *, after: str | None = "", tag: str | None = None) -> Iterator[UnknownTask]:
     """Yields the namespace's UNKNOWN tasks in the order of their IDs, beginning after the ID `after`."""
     unknown = Task.objects.filter(namespace_id=namespace_id, attention="UNKNOWN").order_by("task_id")
-    unknown = unknown.filter(with_tag(namespace_id, tag, final_states=()))
+    unknown = unknown.filter(with_tag(namespace_id, tag, final_states=[NOT_ENDED]))
     # `starts` is the relation to the task's attempts, and `attempts` is their number.
     last_attempt = FilteredRelation("starts", condition=Q(starts__number=F("attempts")))
     columns = ["task_id", "revision", "queue_id", "handler__handler", "error_code", "steps", "updated_at"]

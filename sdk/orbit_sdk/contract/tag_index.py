@@ -12,9 +12,7 @@ from typing import Any, NamedTuple
 Query = tuple[str, Sequence[Any]]  # SQL, or a part of it, and its parameters
 Select = Callable[[str, Sequence[Any]], Iterable[Iterable[Any]]]
 
-# The `final_state` of an unfinished task. A server of an older release does not update it when the task ends, so even a
-# search for ended tasks must read these rows.
-NOT_ENDED = ""
+NOT_ENDED = ""  # the `final_state` of an unfinished task
 FINAL_STATES = ("SUCCEEDED", "FAILED", "CANCELED", "EXPIRED")
 UNFINISHED_STATES = ("SCHEDULED", "READY", "RESERVED", "RUNNING", "UNKNOWN")
 
@@ -58,7 +56,9 @@ class TagIndex:
             task_ids = self._few_in_unfinished_states(wanted)
             if task_ids is not None:
                 return [self._seek_of_tasks(wanted.tag, task_ids)]
-        return [seek for state in (NOT_ENDED, *final_states) for seek in self._in_final_state(wanted, state)]
+        wants_only_finished = bool(wanted.states) and set(wanted.states).isdisjoint(UNFINISHED_STATES)
+        states = final_states if wants_only_finished else [NOT_ENDED, *final_states]
+        return [seek for state in states for seek in self._in_final_state(wanted, state)]
 
     def task_matches(self, condition: Query) -> Query:
         """Turn a condition on the task `t` into one on its row `g`. With a join, the planner could scan the tasks."""

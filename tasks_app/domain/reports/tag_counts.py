@@ -11,7 +11,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
-from tasks_app.contract.tag_index import NOT_ENDED
+from tasks_app.contract.tag_index import NOT_ENDED, UNFINISHED_STATES
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx, reading
 from tasks_app.domain.core.records import tags
@@ -90,9 +90,9 @@ def _seeks_of_all_tasks(namespace_ids: Sequence[str], tag: str) -> list[Query]:
 
 
 def _seeks_of_failed_and_unfinished(namespace_ids: Sequence[str], tag: str) -> list[Query]:
-    failed = [TaskState.FAILED]  # `tags.seeks` adds the NOT_ENDED rows to every filter, so they need not be named.
+    states = [TaskState.FAILED, *UNFINISHED_STATES]
     any_handler = ()
-    return [seek for namespace_id in namespace_ids for seek in tags.seeks(namespace_id, tag, failed, any_handler)]
+    return [seek for namespace_id in namespace_ids for seek in tags.seeks(namespace_id, tag, states, any_handler)]
 
 
 def _count_entries(tx: Tx, seeks: Sequence[Query], limit: int) -> list[tuple[str, int]]:

@@ -9,12 +9,15 @@ from django.apps import apps
 from django.db import connection
 
 from tasks_app.contract import tag_index
+from tasks_app.domain.audit import SYSTEM
+from tasks_app.domain.cancels import standing_cancels
 from tasks_app.domain.cancels.standing_cancels import Criteria
 from tasks_app.domain.core.submission import submission
 from tasks_app.domain.queries import task_lists
 from tasks_app.domain.queries.task_filters import TaskFilter
 from tasks_app.models import StandingCancel, Task, TaskTag
 from tasks_app.states import TaskState
+from tests.support.domain.debounce import MINUTE
 from tests.support.domain.query_costs import assert_not_more, statements, work_of
 from tests.support.domain.retention import in_days as in_days
 from tests.support.domain.retention import prune
@@ -191,3 +194,23 @@ def test_a_standing_cancel_that_1_10_0_stored_keeps_its_tag(tenant):
 
     stored = StandingCancel.objects.get().criteria
     assert Criteria.decode(stored) == Criteria(handler="h", fairness_key="key", tag="a")
+
+
+def test_a_final_state_finds_the_tasks_that_have_ended_on_arrival(tenant, caller):
+    replaced, _newest = f.submit_together(tenant, *[{"tags": ("a",), "debounce": MINUTE}] * 2)
+    standing_cancels.store([tenant.namespace_id], standing_cancels.StandingCancel(2, Criteria(), SYSTEM, None))
+    covered = submission.accept(tenant.principal, replace(f.submission_of(tenant, tags=("a",)), enqueued_at=1))
+
+    assert found(caller, "tag=a&state=CANCELED") == [covered.receipt.task_id, replaced]
+
+
+def test_a_search_for_a_final_state_reads_no_unfinished_tasks(tenant, caller):
+    canceled = f.id_of(f.in_state(tenant, TaskState.CANCELED, tags=("a",)))
+
+    def search():
+        assert found(caller, "tag=a&state=CANCELED") == [canceled]
+
+    search()
+    alone = work_of(search)
+    f.submit_many(tenant, 200, tags=("a",))
+    assert_not_more(work_of(search), alone)

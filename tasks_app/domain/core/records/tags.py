@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping, Sequence
 from django.db import connection
 from django.db.models import Q
 
-from tasks_app.contract.tag_index import NOT_ENDED, TagIndex, Wanted, ids_query
+from tasks_app.contract.tag_index import TagIndex, Wanted, ids_query
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx, reading
 from tasks_app.models import TaskTag
@@ -30,10 +30,10 @@ def task_ids(ranges: Sequence[Query], conditions: Sequence[Query], direction: st
 
 
 def with_tag(namespace_id: str, tag: str | None, final_states: Collection[str]) -> Q:
-    """Selects the tasks that have the tag, and are unfinished or in these states. Without a tag, it selects all."""
+    """Selects the tasks that have the tag and one of these `final_state` values. Without a tag, it selects all."""
     if tag is None:
         return Q()
-    rows = TaskTag.objects.filter(namespace_id=namespace_id, tag=tag, final_state__in=[NOT_ENDED, *final_states])
+    rows = TaskTag.objects.filter(namespace_id=namespace_id, tag=tag, final_state__in=final_states)
     return Q(task_id__in=rows.values("task_id"))
 
 

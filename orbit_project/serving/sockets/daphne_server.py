@@ -163,8 +163,10 @@ class OrbitServer(Server):
         finally:
             ticker.cancel()
             if self._port is not None:
-                with contextlib.suppress(Exception):
+                try:
                     await self._port.stopListening().asFuture(LOOP)
+                except Exception as error:  # The process would never exit if the reactor were not stopped below.
+                    telemetry.role_failed("listener", error)
             for connection in self._connections():
                 connection.transport.abortConnection()
             for task in self._applications.values():

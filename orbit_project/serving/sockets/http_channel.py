@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 BATCH_PATHS = (b"/v1/tasks:batch", b"/v1/outbox:deliver")
 NO_BODY_STATUSES = frozenset({204, 304})
-# NUL, and the bytes at which Autobahn or a proxy may start a new header. Older versions of Twisted accept all of them.
+# NUL, and the bytes at which Autobahn or a proxy may start a new header.
 CONTROL_BYTES = re.compile(rb"[\x00\n\x0b\x0c\r\x1c-\x1e\x85]")
 
 
@@ -251,7 +251,6 @@ class OrbitChannel(http.HTTPChannel):
 
     def connectionMade(self) -> None:
         super().connectionMade()
-        self.transport.setTcpNoDelay(True)  # Older versions of Twisted let small writes wait for an acknowledgment.
         self.factory.server.channels.add(self)
 
     def connectionLost(self, reason: Any) -> None:

@@ -87,16 +87,7 @@ def values_of(expression: str) -> CronValues:
 
 
 def times_after(expression: str, moment: datetime) -> Iterator[datetime]:
-    fields = standard_form(expression)
-    try:
-        return iter(CronSim(fields, moment))
-    except CronSimError:
-        minute, hour, day, month, weekday = fields.split()
-        # cronsim before 2.8 refuses a day that the month lacks, even if a weekday is given, which alone can match.
-        if weekday.startswith("*"):
-            raise
-        CronSim(f"{minute} {hour} {day} * *", moment)  # raises if the day itself is invalid
-        return iter(CronSim(f"{minute} {hour} * {month} {weekday}", moment))
+    return iter(CronSim(standard_form(expression), moment))
 
 
 def is_time_zone(name: str) -> bool:

@@ -85,7 +85,7 @@ def _continued_request(message: Message) -> dict[str, Any]:
 
 def _has_own_reprs(app: Celery, message: Message, body: list[Any]) -> bool:
     """Whether the caller gave reprs, which then differ from those that Celery would write."""
-    levels = app.conf.get("task_repr_maxlevels", 3)  # Older versions of Celery have no such setting.
+    levels = app.conf.task_repr_maxlevels
     sizes = (app.amqp.argsrepr_maxsize, app.amqp.kwargsrepr_maxsize)
     return any(
         message.headers.get(name) not in (None, saferepr(value, size, maxlevels=levels))

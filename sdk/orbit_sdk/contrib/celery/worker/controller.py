@@ -56,7 +56,7 @@ class Controller(CeleryWorker):
     """Celery's worker without its consumer and pool. Creating it raises ConfigError if it cannot run here."""
 
     Blueprint = Bootsteps  # Celery's constructor creates `self.blueprint`, the worker's bootsteps, from this class.
-    app_path: str | Celery | None = None  # the value of `celery --app`, which older versions replace with the app
+    app_path: str | None = None  # the value of `celery --app`
     has_celery_defaults = False  # True under `celery worker`, which imitates Celery where Orbit's worker differs.
     heartbeat_seconds = 5.0
 

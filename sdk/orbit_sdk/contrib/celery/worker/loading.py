@@ -60,7 +60,7 @@ def set_up(index: int, kind: str = "Fork") -> None:
     add_finalizer(shut_down)  # Unlike `atexit`, this also runs when a forked child exits.
 
 
-def set_up_spawned(worker: Identity, app_path: str | Celery | None, modules: Iterable[str], index: int) -> None:
+def set_up_spawned(worker: Identity, app_path: str | None, modules: Iterable[str], index: int) -> None:
     """Load the project and its tasks, and call `set_up`. As in Celery, the worker's startup signals are not resent."""
     this_process.identity = worker
     this_process.app = find_app(app_path) if app_path else None

@@ -120,7 +120,7 @@ class Worker(Controller):
         self.log_file.connect()
         repeat_in_children(
             log_like_worker,
-            app_path=self.app_path if isinstance(self.app_path, str) else None,
+            app_path=self.app_path,
             level=self.loglevel,
             file=self.logfile if self.log_file.path else None,
             hostname=self.hostname,

@@ -80,14 +80,7 @@ class NodeProcess:
         self._command = [*server, "orbit_embedded"]
         self._environ = environ
         self._listener = listener
-        self._setup = {
-            **setup,
-            "listener": listener.fileno(),
-            "parent": os.getpid(),
-            # An older server in NODE["PYTHON"] waits for admission, and sends its obstacles, only if asked to.
-            "reports": True,
-            "obstacles": True,
-        }
+        self._setup = {**setup, "listener": listener.fileno(), "parent": os.getpid()}
         self._admit = admit
         self._report = report
         self._on_login_refused = on_login_refused

@@ -69,7 +69,6 @@ urlpatterns = [
     path("v1/failures:watch", worker_views.FailuresWatch.as_view()),
     path("v1/failures:confirm", worker_views.FailuresConfirm.as_view()),
     path("v1/recovery", worker_views.Recovery.as_view()),
-    path("v1/outbox:cancel", outbox_views.OutboxCancel.as_view()),
     path("v1/outbox:deliver", outbox_views.OutboxDeliver.as_view()),
     path("v1/outbox:shared-tasks", outbox_views.OutboxSharedTasks.as_view()),
     path("v1/outbox:release", outbox_views.OutboxRelease.as_view()),

@@ -29,7 +29,8 @@ def subject_of(found: str) -> str:
     """The name by which the changelog must mention a break."""
     place, _, change = found.partition(": ")
     changed = re.sub(r"^the default of | ?(removed|is now required|changed from .*)$", "", change)
-    return re.findall(r"[\w-]+", changed or place)[-1]
+    without_body = re.sub(r" (request|\d{3})$", "", place)  # A route's bodies go together with it.
+    return re.findall(r"[\w-]+", changed or without_body)[-1]
 
 
 def _changed_defaults(before: set[str], now: set[str]) -> Iterator[str]:

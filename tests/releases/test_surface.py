@@ -34,6 +34,7 @@ def test_the_changelog_names_each_break_of_the_released_interface() -> None:
     ("found", "subject"),
     [
         ("setting ORBIT_A: removed", "ORBIT_A"),
+        ("route POST /v1/a:b 200: removed", "b"),
         ("cli orbit task: --a-b removed", "--a-b"),
         ("call f: 0:a removed", "a"),
         ("message m: a.b is now required", "b"),

@@ -1,11 +1,5 @@
 """The views through which a relay delivers the rows of an outbox, and learns which sent entries it can delete.
 
-Only relays before 2.0 use `OutboxCancel`. Its response marks a cancel as `pending` if the relay must send it again:
-
-- DEFERRED: the relay has said (`defer`) that more cancels will follow, and this task's end would let other tasks start.
-  Those might be tasks that are about to be canceled.
-- UNFINISHED: the time ran out, as it can for a task with many descendants.
-
 A relay may send an entry again weeks later, so Orbit keeps the record of its idempotency key even after the task is
 deleted. The relay *releases* the keys of the entries that it has finished sending. Orbit answers with those whose
 succeeded tasks are gone, and the relay can then delete their entries.
@@ -23,17 +17,13 @@ from tasks_app.contract.declarations import (
     Message,
     count,
 )
-from tasks_app.contract.outbox.commands import CANCELS_MAX
 from tasks_app.contract.outbox.pruning import KEYS_MAX
 from tasks_app.contract.outbox.rows import BODY_BYTES_MAX, Answer, Status
-from tasks_app.contract.outbox.tree_cancels import CancelAnswer
-from tasks_app.domain.controls.relayed_cancels import RelayedCancel, cancel_for_relay
 from tasks_app.domain.merging import merged_calls
 from tasks_app.domain.outbox_rows import BODY_DEPTH_MAX, Delivery, OutboxRows
 from tasks_app.domain.queries import reads
 from tasks_app.domain.retention import succeeded_tasks
 from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.domain.workflows.children import flows_among
 from tasks_app.errors import InvalidArgument
 from tasks_app.states import Action
 from tasks_app.wire.json_schema import (
@@ -52,13 +42,6 @@ _RELEASE: Final = response_object(
     days=described(nullable(INTEGER), "How long succeeded tasks are kept. Null if they have no period of their own."),
     keys=array_of(STRING),
 )
-_CANCEL: Final = response_object(
-    ["pending", "refusal_code"],
-    task_id=ref("Id"),
-    refusal=described(nullable(STRING), "Why the cancel, or a part of it, was refused."),
-    refusal_code=described(STRING, "PERMISSION_DENIED if only descendants outside the scope were left out."),
-    pending=described(one_of(["DEFERRED", "UNFINISHED"]), "Present if the cancel has to be sent again."),
-)
 _ANSWER: Final = response_object(
     Answer._fields[1:],  # the optional members: all except `status`
     status=one_of([status.value for status in Status]),
@@ -68,10 +51,6 @@ _ANSWER: Final = response_object(
     retry_after_ms=INTEGER,
     queue_is_deleted=BOOLEAN,
 )
-
-
-class OutboxCancels(Message):
-    tasks: Annotated[list[RelayedCancel], count(1, CANCELS_MAX)]
 
 
 class OutboxKeys(Message):
@@ -121,38 +100,6 @@ class OutboxSharedTasks(Endpoint):
             raise InvalidArgument.field("tag", "is required")
         tasks = reads.summaries(merged_calls.tasks_wanted_with_tag(self.principal.namespace_id, tag))
         return self.respond({"task_ids": [task.task_id for task in tasks if self.principal.in_scope(task.queue_id)]})
-
-
-class OutboxCancel(Endpoint):
-    @operation(
-        "deliver_outbox_cancels",
-        public=False,
-        action=Action.TASKS_CANCEL,
-        summary="Cancel tasks by ID, whatever their revisions",
-        # "Out of scope" refers to the credential's queues. The member `scope` says which descendants are canceled.
-        description=(
-            "Tasks that are missing or out of scope are left out, and so are flows without `scope`. "
-            "You can safely repeat it."
-        ),
-        body=OutboxCancels,
-        responses={200: Returns(response_object(items=array_of(_CANCEL)), "The tasks that were handled.")},
-    )
-    def post(self, request: Request) -> HttpResponse:
-        tasks = self.body(OutboxCancels).tasks
-        requests = {task.task_id: task.request() for task in tasks}
-        without_scope = [task.task_id for task in tasks if task.scope is None]
-        # A cancel's `scope` says whether it covers descendants, which a flow's always does. Without one, a flow gets no
-        # item in the response, and the relay then sends that cancel in a request of its own.
-        for task_id in flows_among(without_scope):
-            del requests[task_id]
-        answers = cancel_for_relay(self.principal, requests, self.actor)
-        return self.respond({"items": [_item(task_id, answer) for task_id, answer in answers.items()]})
-
-
-def _item(task_id: str, answer: CancelAnswer) -> dict[str, str | None]:
-    item = {"task_id": task_id, "refusal": answer.refusal}
-    optional = {"pending": answer.pending, "refusal_code": answer.refusal_code}
-    return item | {name: value for name, value in optional.items() if value is not None}
 
 
 class OutboxRelease(Endpoint):

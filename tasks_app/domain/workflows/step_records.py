@@ -42,7 +42,6 @@ from tasks_app.models import Step, Task
 from tasks_app.states import StepState, WaitKind
 
 _DEADLINE: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(?:Z|-00:0[01])")
-_OLD_DEADLINE: Final = re.compile(r'\{"until": ?"[0-9T:.-]{26}(?P<offset>-00:0[01])"\}')
 # A gather's `parent` is a task ID, optionally followed by up to four words that are a fingerprint of the children.
 _PARENT: Final = re.compile(r"(?P<task_id>[0-9a-f]{32})(?: \w+){0,4}")
 _GENERATED_NAME: Final = re.compile(r"gather \d+(?: of [0-9a-f]{16})?(?: in step [0-9a-f]+)?")
@@ -80,17 +79,6 @@ class Activity:
     matched_loosely: bool = False
     error: str = ""
     signals: tuple[str, ...] = ()  # the one that was received, or else all that the wait is for
-
-
-def wait_kind_of_old_worker(result: str | None) -> str | None:
-    """Return the kind of wait if `result` is a deadline from an SDK before 2.0.
-
-    Such an SDK marked a signal wait with the UTC offset -00:01, and a sleep with -00:00.
-    """
-    deadline = _OLD_DEADLINE.fullmatch(result or "")
-    if deadline is None:
-        return None
-    return WaitKind.SIGNAL.value if deadline["offset"] == "-00:01" else WaitKind.SLEEP.value
 
 
 def activities(task: Task, awaited_signals: list[str]) -> list[Activity]:

@@ -24,7 +24,7 @@ from tasks_app.domain.core.ledger.transitions import Ledger
 from tasks_app.domain.core.records import inquiry_rows
 from tasks_app.domain.core.records.rows import LockedTasks, TaskRow
 from tasks_app.domain.workflows import step_records, step_totals
-from tasks_app.domain.workflows.step_records import Kind, wait_kind_of_old_worker
+from tasks_app.domain.workflows.step_records import Kind
 from tasks_app.domain.workflows.step_totals import Totals
 from tasks_app.instants import format_rfc3339
 from tasks_app.limits import (
@@ -183,7 +183,7 @@ class TaskSteps:
             raise StepRefused(CONFLICT, "another step is open: report its outcome first")
         step = self.put(item.name, after, result, is_paged=item.reads_pages)
         step.reconcile_after_ms, step.reconcile_call = item.reconcile_after_ms, item.reconcile_call
-        step.wait_kind = item.wait_kind or wait_kind_of_old_worker(result)
+        step.wait_kind = item.wait_kind
         step.is_atomic = item.is_atomic or None
         return Answer.RECORDED
 

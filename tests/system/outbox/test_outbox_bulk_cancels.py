@@ -78,14 +78,11 @@ def test_more_unsent_tasks_are_canceled_than_their_queue_has_room_for(send):
     assert not OutboxCommand.objects.exists()
 
 
-@pytest.mark.parametrize(("has_route", "requests_max"), [(True, 3), (False, 84)])
-def test_cancels_and_the_unique_calls_behind_them_take_few_requests(has_route, requests_max, monkeypatch, caplog):
+def test_cancels_and_the_unique_calls_behind_them_take_few_requests(monkeypatch, caplog):
     orbit, requests, serve = InMemoryOrbit(queues=["work"]), [], _MemoryTransport._serve
 
     def observe(transport, request):
         requests.append(request.path)
-        if request.path == "/v1/outbox:cancel" and not has_route:
-            return 404, {"error": {"code": "NOT_FOUND", "message": "no such path"}}
         return serve(transport, request)
 
     relay = Relay(orbit)
@@ -104,7 +101,7 @@ def test_cancels_and_the_unique_calls_behind_them_take_few_requests(has_route, r
     for _ in range(3):
         relay.run_once()
 
-    assert len(requests) <= requests_max
+    assert len(requests) <= 3
     assert Counter(task.state for task in orbit.list_tasks()) == {"FAILED": 1, "CANCELED": 39, "READY": 29}
     assert [refusal[2] for refusal in control(SENT[0]).refusals()] == ["FAILED_PRECONDITION"]
     assert outbox.reference_of(SENT[0]) in caplog.text

@@ -165,7 +165,7 @@ class TestTimeline:
 
     def test_the_timeout_of_a_signal_wait_is_shown_in_utc(self, world: World, viewer):
         offer = world.started()
-        step(offer, "approved", result='{"until": "2999-01-01T11:59:00.000000-00:01"}')
+        step(offer, "approved", result='{"until": "2999-01-01T11:59:00.000000-00:01"}', wait_kind="SIGNAL")
         assert "Until 2999-01-01 12:00:00 UTC" in text(viewer.get(detail(task(offer.task.task_id))))
 
     def test_a_result_that_only_resembles_a_wait_is_a_step(self, world: World, operator):

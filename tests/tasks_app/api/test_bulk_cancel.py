@@ -1,4 +1,4 @@
-"""`POST /v1/tasks:cancel` and `POST /v1/outbox:cancel`: canceling many tasks."""
+"""`POST /v1/tasks:cancel`: canceling many tasks."""
 
 from typing import Any
 
@@ -239,17 +239,3 @@ def test_a_cancel_covers_an_item_whose_periods_count_from_acceptance(caller: Cal
     (item,) = relay(caller, [tenant.queue_id], f"{database_now_us()},{10**15}", "0").expect(200).data["items"]
 
     assert item["receipt"]["task_id"] in canceled()
-
-
-def test_a_relay_cancels_listed_tasks_except_flows_and_those_of_others(caller: Caller, tenant: Tenant):
-    f.finish(done := started(tenant), Report.SUCCEEDED)
-    running, queued = started(tenant), f.submit(tenant)
-    left_out = [ABSENT, f.submit(f.make_tenant()), f.submit(tenant, handler=children.FLOW_HANDLER)]
-    expected = {f.id_of(done): "a task that is SUCCEEDED cannot be canceled", f.id_of(running): None, queued: None}
-
-    answer = caller.post("/v1/outbox:cancel", {"tasks": [{"task_id": one} for one in (*expected, *left_out)]})
-
-    assert {item["task_id"]: item["refusal"] for item in answer.expect(200).data["items"]} == expected
-    assert canceled() == {queued} and f.row(running).cancel_requested_at is not None
-    for invalid in ([], [{"task_id": queued}] * 201, [{"task_id": "1"}], [{"task_id": queued, "reason": ""}]):
-        caller.post("/v1/outbox:cancel", {"tasks": invalid}).expect(400)

@@ -88,7 +88,6 @@ CASES = [
     Case("POST", "/v1/tasks:run-now", Action.TASKS_REPLAY, 200, {}, further_actions=(Action.TASKS_READ,)),
     Case("GET", "/v1/events", Action.TASKS_READ, 200),
     Case("GET", "/v1/recovery", Action.TASKS_READ, 200),
-    Case("POST", "/v1/outbox:cancel", Action.TASKS_CANCEL, 200, {"tasks": [{"task_id": ABSENT}]}),
     *(
         Case("POST", path, Action.TASKS_READ, 200, body, further_actions=(Action.WORKERS_CONSUME,))
         for path, body in {

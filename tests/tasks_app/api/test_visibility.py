@@ -109,7 +109,6 @@ def requests_of(tenant: Tenant, queue: str, **task: Any) -> list[Request]:
         Request("GET", "/v1/halted-sequences"),
         Request("GET", "/v1/ready-handlers"),
         Request("GET", "/v1/recovery"),
-        Request("POST", "/v1/outbox:cancel", {"tasks": [{"task_id": f.id_of(running)}]}),
         Request("POST", "/v1/endings:watch", {"kind": "CELERY"}),
         Request("POST", "/v1/endings:confirm", {"ending_ids": ["0" * 32]}),
         Request("POST", "/v1/failures:watch", {"handlers": ["h"]}),

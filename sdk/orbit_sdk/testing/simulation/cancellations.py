@@ -93,34 +93,25 @@ def _without_follow_ups(store: Store, tasks: Sequence[TaskRow], filters: Mapping
     return [task for task in tasks if (task.parent_task_id or task.task_id) not in follow_up_ids]
 
 
-def cancel_for_relay(store: Store, requests: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """Answer a relay's batch of cancels. A request's `scope` is TASK by default, or TREE or TAGGED for a tree cancel.
+def cancel_for_relay(store: Store, task: TaskRow, request: Mapping[str, Any]) -> str | None:
+    """Apply a relayed cancel, and return the reason if it is refused. Its `scope` is TASK, TREE or TAGGED.
 
     Its `defer` is ignored. That keeps other tasks from starting between two cancels, which cannot happen in memory.
     """
     store.run_maintenance()
-    items = []
-    for request in requests:
-        task = store.tasks.get(request["task_id"])
-        # As on the server, a flow without `scope` gets no answer, because its cancel must cover its descendants. The
-        # relay then sends it as a single cancel, which does.
-        if task is None or (_is_flow(task) and "scope" not in request):
-            continue
-        latest = store.with_replays(task.task_id)[-1]
-        refusal = None
-        if request.get("scope", "TASK") != "TASK":
-            try:
-                cancel_tree(store, task, request)
-            except Refused as refused:
-                refusal = str(refused)
-        elif latest.state not in (*_CANCELABLE, TaskState.CANCELED):
-            refusal = f"the task is {latest.state}"
-        elif not is_spared(store, latest, _calls_in(request)):
-            store.stop(latest)
-            if _is_flow(latest):
-                cancel_descendants(store, latest, is_tree=False)
-        items.append({"task_id": task.task_id, "refusal": refusal})
-    return {"items": items}
+    latest = store.with_replays(task.task_id)[-1]
+    if request.get("scope", "TASK") != "TASK":
+        try:
+            cancel_tree(store, task, request)
+        except Refused as refused:
+            return str(refused)
+    elif latest.state not in (*_CANCELABLE, TaskState.CANCELED):
+        return f"the task is {latest.state}"
+    elif not is_spared(store, latest, _calls_in(request)):
+        store.stop(latest)
+        if _is_flow(latest):
+            cancel_descendants(store, latest, is_tree=False)
+    return None
 
 
 def _is_flow(task: TaskRow) -> bool:

@@ -27,7 +27,6 @@ from orbit_sdk.models.tasks import Task
 from orbit_sdk.states import ENDS, BatchStatus, Policy, TaskState
 from orbit_sdk.testing.simulation.attempts import LocalAttempt, offer_of
 from orbit_sdk.testing.simulation.cancellations import (
-    cancel_for_relay,
     cancel_matching,
     cancel_one,
     cancel_tree,
@@ -322,8 +321,6 @@ class _MemoryTransport:
                 return watch_endings(store, document)
             case "POST /v1/endings:confirm":
                 return confirm_endings(store, document)
-            case "POST /v1/outbox:cancel":
-                return cancel_for_relay(store, document["tasks"])
             case "GET /v1/recovery":  # An in-memory Orbit is never restored from a backup.
                 return {"restore_token": None}
             # A relay asks which sent entries it may delete, because their tasks are gone.

@@ -113,8 +113,7 @@ class OutboxRows:
     def _cancel(self, row: Json) -> Answer:
         task = self._store.task(self._resolve(row["task_id"]))
         request = {name: row[name] for name in CancelRequest._fields if name in row}
-        (item,) = cancel_for_relay(self._store, [{**request, "task_id": task.task_id}])["items"]
-        refusal = item["refusal"]
+        refusal = cancel_for_relay(self._store, task, request)
         return Answer(Status.DONE) if refusal is None else Answer.of_error("FAILED_PRECONDITION", refusal)
 
     def _signal(self, row: Json) -> Answer:

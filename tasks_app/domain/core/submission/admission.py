@@ -17,7 +17,7 @@ from tasks_app.databases.dialect import Preparable, Query
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.cancels.standing_cancels import StandingCancels
 from tasks_app.domain.core.records.rows import TaskRow
-from tasks_app.domain.core.submission import duplicates, old_placeholders
+from tasks_app.domain.core.submission import duplicates
 from tasks_app.domain.core.submission.values import (
     Accepted,
     Candidate,
@@ -85,13 +85,13 @@ class Snapshot(NamedTuple):
 
 
 def to_candidates(principal: Principal, submissions: Sequence[Submission]) -> list[Candidate]:
-    """Validates each submission, after converting a *placeholder* (the form before 2.0) to a current tombstone.
+    """Validates each submission.
 
     A submission has an `earlier_refusal` if an earlier item of its batch and sequence was refused.
     """
     return [
         Candidate(submission, semantic_fault(submission.request, principal.policy) or submission.earlier_refusal)
-        for submission in map(old_placeholders.converted, submissions)
+        for submission in submissions
     ]
 
 

@@ -17,13 +17,13 @@ from tasks_app.databases import dialect
 from tasks_app.databases.columns import RECORD_COLUMNS
 from tasks_app.databases.dialect import Preparable, Query
 from tasks_app.databases.transactions import Tx, run_transaction
-from tasks_app.domain.core.submission.old_placeholders import placeholder_of
 from tasks_app.domain.core.submission.values import Receipt, Submission
 from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.instants import format_rfc3339
 from tasks_app.models import AuditEntry, IdempotencyRecord, Operation
 from tasks_app.rules import submission_request
 from tasks_app.rules.priority_levels import earlier_levels
+from tasks_app.rules.submission_request import SubmitRequest
 from tasks_app.states import Action, Policy
 
 INSERT_COLUMNS: Final = (*RECORD_COLUMNS, "call_digest")
@@ -55,7 +55,7 @@ def comparable_digest(tx: Tx, principal: Principal, record: Record, submission: 
     - The request has no priority. Its digest then depends on the namespace's priority policy, which has changed.
     - A parent has chosen another priority for its child, because that policy has changed.
     - A workflow repeats a call, whose key alone says which call it is.
-    - The call was canceled unsent, and a relay before 2.0 has submitted a placeholder for it.
+    - The call was canceled unsent, and its record is from before 2.0 (`_as_stored_cancel`).
     """
     request = submission.request
     digest = submission.digest
@@ -75,9 +75,15 @@ def comparable_digest(tx: Tx, principal: Principal, record: Record, submission: 
         forms = (replace(request, priority=level) for level in earlier_levels(request, principal.policy))
         if any(submission_request.digest(form, principal.policy) == recorded for form in forms):
             return recorded
-    if digest != recorded and submission_request.digest(placeholder_of(request), principal.policy) == recorded:
+    if digest != recorded and submission_request.digest(_as_stored_cancel(request), principal.policy) == recorded:
         return recorded
     return digest
+
+
+def _as_stored_cancel(call: SubmitRequest) -> SubmitRequest:
+    """Returns the form whose digest a release before 2.0 has stored for a call that was canceled unsent."""
+    day_ms = 86_400_000
+    return replace(call, available_at=None, debounce=None, delay_ms=day_ms, expires_in_ms=day_ms + 1)
 
 
 def _has_policy_changed(principal: Principal, since: Record) -> bool:

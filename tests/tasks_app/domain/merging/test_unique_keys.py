@@ -25,7 +25,6 @@ from tests.support.database_proxy import DatabaseProxy, Loss, When
 from tests.support.domain import plans
 from tests.support.domain.consistency import assert_sound
 from tests.support.domain.submissions import SERVER, kind, kinds
-from tests.support.placeholders import PLACEHOLDER
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import await_lock_wait, beside, holding, together
 from tests.tasks_app.conftest import Points
@@ -137,8 +136,6 @@ def test_joining_needs_no_room_and_a_refused_submit_holds_nothing(tenant: Tenant
 
 def test_a_call_that_was_canceled_in_an_outbox_neither_joins_nor_takes_the_key(tenant: Tenant):
     holder = unique(tenant)
-    placeholder = unique(tenant, **PLACEHOLDER)
-    f.cancel(tenant, placeholder)
     standing_cancels.store(
         [tenant.namespace_id], standing_cancels.StandingCancel(2, standing_cancels.Criteria(), SYSTEM, None)
     )
@@ -146,7 +143,7 @@ def test_a_call_that_was_canceled_in_an_outbox_neither_joins_nor_takes_the_key(t
     assert f.state(covered.receipt.task_id) is TaskState.CANCELED
     assert unique(tenant) == holder
     with f.refused(UniqueKeyHeld):
-        replays.replay(tenant.principal, placeholder, key="r")
+        replays.replay(tenant.principal, covered.receipt.task_id, key="r")
 
 
 # -- replays and plans

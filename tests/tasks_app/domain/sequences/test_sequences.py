@@ -6,6 +6,7 @@ import pytest
 
 from orbit_project.serving.maintenance import idle_loops
 from tasks_app.domain.audit import SYSTEM
+from tasks_app.domain.cancels.standing_cancels import Criteria, StandingCancel
 from tasks_app.domain.controls import run_now
 from tasks_app.domain.core.dispatch import run_cycle
 from tasks_app.domain.core.submission import submission
@@ -26,7 +27,6 @@ from tests.support.domain.query_costs import statements
 from tests.support.domain.retention import in_days as in_days
 from tests.support.domain.retention import prune
 from tests.support.domain.retention import receipts_may_outlive_tasks as receipts_may_outlive_tasks
-from tests.support.placeholders import PLACEHOLDER
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import await_lock_wait, beside, holding
 
@@ -86,15 +86,16 @@ def test_canceling_several_tasks_at_once_wakes_the_first_that_is_left(tenant):
 
 
 def test_calls_that_never_run_take_no_place(tenant):
-    placeholder = f.submit(tenant, **PLACEHOLDER, **K)
+    canceled = replace(f.submission_of(tenant, **K), canceled_by=StandingCancel(0, Criteria(), SYSTEM, None))
+    tombstone = submission.accept(tenant.principal, canceled).receipt.task_id
     expired = replace(f.submission_of(tenant, expires_in_ms=1, **K), enqueued_at=f.now() - f.SECOND)
     submission.accept(tenant.principal, expired)
     head, unique = f.submit(tenant, **K), f.submit(tenant, unique_key="u", **K)
     assert f.submit(tenant, unique_key="u", **K) == unique
     assert (SequencePlace.objects.count(), f.state(head)) == (2, S.READY)
     assert_sound()
-    f.cancel(tenant, placeholder)
-    replayed = replay(tenant, placeholder)
+    f.cancel(tenant, tombstone)
+    replayed = replay(tenant, tombstone)
     assert drain(tenant) == [head, unique, replayed]
 
 

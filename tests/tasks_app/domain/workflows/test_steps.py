@@ -289,13 +289,11 @@ OLD_RECORDS = {
 }
 
 
-def test_the_offset_of_an_older_sdk_becomes_the_kind_of_wait_on_arrival_and_in_the_migration(tenant, monkeypatch):
+def test_the_offset_of_an_older_sdk_becomes_the_kind_of_wait_in_the_migration(tenant, monkeypatch):
     offer = f.running(tenant)
     for number, result in enumerate(OLD_RECORDS):
         f.step(offer, f"wait {number}", result=result)
-    assert dict(Step.objects.values_list("result", "wait_kind")) == OLD_RECORDS
 
-    Step.objects.update(wait_kind=None)
     migration = import_module("tasks_app.migrations.0067_fill_wait_kinds")
     monkeypatch.setattr(migration, "BATCH_ROWS", 3)
     migration.fill(apps, connection.schema_editor())

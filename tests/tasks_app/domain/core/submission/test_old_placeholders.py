@@ -1,4 +1,4 @@
-"""The placeholder that a relay before 2.0 submits for a canceled call becomes a tombstone."""
+"""The placeholders that relays before 2.0 have submitted for canceled calls stay canceled."""
 
 from importlib import import_module
 from pathlib import Path
@@ -12,18 +12,22 @@ from tasks_app.contract.limits import EndingKind
 from tasks_app.domain.core.ledger import watches
 from tasks_app.models import TaskTag
 from tasks_app.states import TaskState
-from tests.support.placeholders import PLACEHOLDER
 from tests.tasks_app import factories as f
 from tests.tasks_app.domain.sequences.test_sequences import assert_sound
 
 pytestmark = [pytest.mark.database, pytest.mark.each_engine]
+PLACEHOLDER = {"delay_ms": 86_400_000, "expires_in_ms": 86_400_001}
 
 
-def test_it_is_canceled_on_arrival_and_the_call_is_its_duplicate(tenant):
+def test_a_new_task_with_the_same_times_is_scheduled(tenant):
+    assert f.state(f.submit(tenant, **PLACEHOLDER)) is TaskState.SCHEDULED
+
+
+def test_the_call_is_a_duplicate_of_its_stored_placeholder(tenant):
     task = f.submit(tenant, key="k", **PLACEHOLDER)
+    f.cancel(tenant, task)
 
-    assert (f.state(task), f.row(task).deadline_at) == (TaskState.CANCELED, None)
-    assert f.submit(tenant, key="k", **PLACEHOLDER) == f.submit(tenant, key="k") == task
+    assert f.submit(tenant, key="k") == task
 
 
 def test_the_migration_ends_the_stored_ones(tenant):

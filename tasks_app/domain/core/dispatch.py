@@ -9,7 +9,14 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from tasks_app.databases.transactions import CommitOutcomeUnknown, Restart, Tx, is_lost, run_verified_transaction
+from tasks_app.databases.transactions import (
+    CommitOutcomeUnknown,
+    Restart,
+    Tx,
+    is_lost,
+    run_verified_transaction,
+    violated,
+)
 from tasks_app.domain.core.attempts import attempts, starting
 from tasks_app.domain.core.attempts.fallbacks import log_fallback
 from tasks_app.domain.core.attempts.starting import Grants, StartBatch
@@ -50,7 +57,7 @@ def run_cycle(items: Sequence[Item], request: ClaimRequest | None = None, intake
         try:
             return _committed(items, _in_one_transaction(items, request, intake))
         except _IntakeFailed as failure:
-            if isinstance(error := failure.__cause__, Exception) and not isinstance(error, KeyTaken | Unregistered):
+            if isinstance(error := failure.__cause__, Exception) and not _is_usual_retry(error):
                 log_fallback("cycle with new tasks", error)
     if request is None and not _mixes_starts_with_others(items):
         return Cycle(attempts.move(items, wait=False), None)
@@ -70,6 +77,11 @@ def run_cycle(items: Sequence[Item], request: ClaimRequest | None = None, intake
         log_fallback("dispatch cycle", error)
         return run_cycle(items)  # The claim is given up.
     return _committed(items, cycle)
+
+
+def _is_usual_retry(error: Exception) -> bool:
+    """Whether a submission's own transaction would simply run again after this error."""
+    return isinstance(error, KeyTaken | Unregistered) or violated(error, "idempotency_key_unique")
 
 
 def _committed(items: Sequence[Item], cycle: Cycle) -> Cycle:

@@ -272,3 +272,18 @@ def test_a_task_whose_cycle_has_an_unknown_outcome_is_looked_up(tenant, monkeypa
 
     monkeypatch.setattr(submission, "_cycles", [lose_answer])
     assert f.state(f.submit(tenant)) == "RESERVED"
+
+
+@pytest.mark.mariadb_only("on the other engines, the second request waits for the first")
+def test_losing_the_race_for_an_idempotency_key_is_no_internal_error(tenant, in_cycle, monkeypatch, caplog):
+    lock_tasks, rivals = reservation.lock_tasks, []
+
+    def race(*arguments):
+        monkeypatch.setattr(reservation, "lock_tasks", lock_tasks)
+        rivals.append(beside(lambda: f.submit(tenant, key="k")).result())
+        return lock_tasks(*arguments)
+
+    monkeypatch.setattr(reservation, "lock_tasks", race)
+    in_cycle(tenant)
+    assert [f.submit(tenant, key="k")] == rivals
+    assert [record.getMessage() for record in caplog.records if record.levelname == "ERROR"] == []

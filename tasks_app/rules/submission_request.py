@@ -43,7 +43,7 @@ _KEY: Final = re.compile(rf"[!-~]{{1,{limits.REQUEST_HEADER_KEY_LENGTH_MAX}}}")
 _KEY_RULE: Final = f"must be 1 to {limits.REQUEST_HEADER_KEY_LENGTH_MAX} printable ASCII characters without spaces"
 _DIGEST_FORM: Final = b"orbit submit 1\n"  # must change if the canonical form changes
 # The members in which a repeated submission may differ from the first. The queue is compared by its ID.
-_NOT_COMPARED: Final = ("queue", "tags", "parent_fencing_token", "undo", "restore_token")
+_NOT_COMPARED: Final = ("queue", "tags", "parent_fencing_token", "undo", "committed", "restore_token")
 _COMPARED: Final = tuple(name for name in TaskRequest.__struct_fields__ if name not in _NOT_COMPARED)
 
 

@@ -192,6 +192,9 @@ class TaskRequest(StoredOptions):
     undo: Annotated[
         bool, doc("Whether this child undoes its canceled parent's work. A cancel of the tree spares it.")
     ] = False
+    committed: Annotated[
+        bool, doc("Whether the parent's work that made this child has committed. Its attempt may then have ended.")
+    ] = False
     restore_token: Annotated[
         Omittable[str],
         matching("[1-9][0-9]{15}", "must be the 16-digit fencing token of a task that runs after a restore"),
@@ -207,5 +210,6 @@ class TaskRequest(StoredOptions):
         if (self.parent_task_id is None) != (self.parent_fencing_token is None):
             missing, given = _PARENT if self.parent_task_id is None else reversed(_PARENT)
             yield Fault(missing, f"must be given together with {given}")
-        if self.undo and self.parent_task_id is None:
-            yield Fault("undo", "must be given together with parent_task_id")
+        for name in ("undo", "committed"):
+            if getattr(self, name) and self.parent_task_id is None:
+                yield Fault(name, "must be given together with parent_task_id")

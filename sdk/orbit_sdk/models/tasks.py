@@ -103,6 +103,7 @@ class SubmitTask[R = Any]:
 
     `parent_task_id` and `parent_fencing_token` identify the parent task and its attempt; `ctx.publish()` sets them.
     It sets `undo` if the child undoes the work of a canceled parent. A cancel of the parent's tree spares that child.
+    It sets `committed` for a child of atomic work, which Orbit accepts even if the attempt has lost its lease.
     `restore_token` tells Orbit that the submission may repeat one from before its database was restored. It is set
     automatically in a task that runs again after a restore, and in work that the task hands to a ThreadPoolExecutor,
     but not in other threads or processes that the task starts.
@@ -131,12 +132,13 @@ class SubmitTask[R = Any]:
     sequence_key: str | None = None
     sequence_on_failure: SequenceOnFailure | None = None
     undo: bool = False
+    committed: bool = False
 
     def members(self, *, place: str = "task") -> dict[str, Any]:
         """Return the fields that were given, as JSON. Raises InvalidRequest, whose field name starts with `place`."""
         self._check_unique_key(place)
         self._check_sequence(place)
-        for flag in ("sensitive", "undo"):
+        for flag in ("sensitive", "undo", "committed"):
             if type(getattr(self, flag)) is not bool:
                 raise InvalidRequest(f"{place}.{flag}", "must be True or False")
         moment = self.available_at
@@ -153,6 +155,7 @@ class SubmitTask[R = Any]:
             "debounce": self._debounce_json(place),
             "tags": tags,
             "undo": self.undo or None,
+            "committed": self.committed or None,
         }
         if self.restore_token is None and self.parent_task_id is None:  # A child gets its parent's token from Orbit.
             json_fields["restore_token"] = attempt_scope.current().restore_token

@@ -38,6 +38,7 @@ TASK_MEMBERS_UNKNOWN: Final = (
     "parent_task_id",
     "parent_fencing_token",
     "undo",
+    "committed",
     "restore_token",
     "sensitive",
 )

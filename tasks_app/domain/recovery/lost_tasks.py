@@ -320,7 +320,7 @@ def _without_missing_parent(principal: Principal, submission: Submission) -> Sub
     if parent_id is None or Task.objects.filter(pk=parent_id, namespace_id=principal.namespace_id).exists():
         return submission
     request = structs.replace(
-        submission.request, parent_task_id=None, parent_fencing_token=None, undo=False, sensitive=True
+        submission.request, parent_task_id=None, parent_fencing_token=None, undo=False, committed=False, sensitive=True
     )
     return replace(submission, request=request)
 

@@ -1,4 +1,4 @@
-"""Admits a task that is submitted as a child: its parent must be running, and must not have submitted it already.
+"""Admits a task that is submitted as a child: its parent must have started, and not have submitted it already.
 
 A replay must not repeat the children of the tasks that it continues. A child's idempotency key contains its parent's
 ID, so the earlier child is found by putting the original's ID in place of the replay's. Here, a *record* is that
@@ -82,9 +82,13 @@ def _may_publish(tx: Tx, principal: Principal, parent: TaskRow, request: SubmitR
     """Whether the request has the fencing token of an attempt that may still submit children.
 
     That is a running attempt, or an atomic one whose commit an inquiry is checking. The worker that answers the inquiry
-    then submits the children.
+    then submits the children. Committed work cannot be undone, so its children are accepted from any attempt.
     """
-    if parent.namespace_id != principal.namespace_id or str(parent.fencing_token) != request.parent_fencing_token:
+    if parent.namespace_id != principal.namespace_id:
+        return False
+    if request.committed and parent.attempts:
+        return True
+    if str(parent.fencing_token) != request.parent_fencing_token:
         return False
     if parent.state is TaskState.RUNNING:
         return parent.has_lease(tx.now_us)

@@ -272,7 +272,7 @@ class History:
         return changes
 
     def _publisher_of(self, row):
-        """An inquiry submits the children of committed atomic work without a parent."""
+        """Committed atomic work submits its children without a parent if Orbit has lost that."""
         if row.reference in self.calls:
             return None
         call = json.loads(row.payload)["kwargs"]["call"].rpartition(".")[0]

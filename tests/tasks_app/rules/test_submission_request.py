@@ -63,7 +63,7 @@ def test_a_minimal_task_has_the_defaults_of_the_contract():
     request = request_of()
     assert {name: getattr(request, name) for name in TASK} == TASK | {"payload": json.dumps(TASK["payload"])}
     defaults = {name: value for name in OPTIONAL if (value := getattr(request, name)) is not None}
-    assert defaults == {"retry": NEVER, "tags": (), "sensitive": False, "undo": False}
+    assert defaults == {"retry": NEVER, "tags": (), "sensitive": False, "undo": False, "committed": False}
     assert semantic_fault(request, Policy.AGED) is None
     assert time_fault(request, NOW) is None
 

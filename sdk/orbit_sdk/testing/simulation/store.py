@@ -296,11 +296,13 @@ class Store:
         return ordering.replaced_by(self.tasks.values(), submission)
 
     def _parent(self, document: dict[str, Any]) -> TaskRow | None:
-        # Only the parent's running attempt or an inquiry may submit children. In this simulation, a task's fencing
-        # token is its number of attempts.
+        # Only the parent's running attempt or an inquiry may submit children, unless their work has committed. In this
+        # simulation, a task's fencing token is its number of attempts.
         if "parent_task_id" not in document:
             return None
         parent = self.tasks.get(document["parent_task_id"])
+        if parent is not None and parent.attempts and document.get("committed"):
+            return parent
         token = document.get("parent_fencing_token")
         may_publish = parent is not None and (parent.state is TaskState.RUNNING or parent.task_id in self.in_question)
         if parent is None or not may_publish or token != str(parent.attempts):

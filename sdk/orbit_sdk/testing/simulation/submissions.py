@@ -89,7 +89,7 @@ def digest_of(submission: dict[str, Any]) -> bytes:
         submission = {**submission, "unique_key": True}
     available_at = str(submission["available_at"])
     # The server allows a repeat to differ in these members.
-    ignored = dict.fromkeys(("parent_fencing_token", "restore_token", "tags", "undo"))
+    ignored = dict.fromkeys(("parent_fencing_token", "restore_token", "tags", "undo", "committed"))
     return canonical({**submission, "available_at": available_at, **ignored})
 
 
@@ -211,7 +211,8 @@ def _due_at(submission: dict[str, Any], began_at: datetime, debounce_started_at:
 
 
 def resubmission_of(source: TaskRow) -> dict[str, Any]:
-    left_out = {"available_at", "delay_ms", "debounce", "parent_task_id", "parent_fencing_token", "tags", "undo"}
+    of_children = ("parent_task_id", "parent_fencing_token", "undo", "committed")
+    left_out = {"available_at", "delay_ms", "debounce", "tags", *of_children}
     # The replay gets no deadline if an operator's RETRY has removed the original's.
     if source.deadline_at is None:
         left_out.add("expires_in_ms")

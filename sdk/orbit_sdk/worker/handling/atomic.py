@@ -231,11 +231,10 @@ def submit_children(parent: Parent, publications: Iterable[Publication]) -> None
 
 def _submit(parent: Parent, key: str, child: SubmitTask) -> None:
     publisher = parent._require_publisher()
+    own = replace(child, parent_task_id=parent.task.task_id, parent_fencing_token=parent.fencing_token, committed=True)
     try:
-        publisher.publish(
-            key, replace(child, parent_task_id=parent.task.task_id, parent_fencing_token=parent.fencing_token)
-        )
-    except FailedPrecondition:  # The task has ended or started again, so this attempt may not add children.
+        publisher.publish(key, own)
+    except FailedPrecondition:  # Retention has deleted the task, or a restore has erased its attempts.
         publisher.publish(key, _without_parent(parent, child))
 
 

@@ -3,6 +3,7 @@
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from decimal import Decimal
+from functools import partial
 from unittest.mock import patch
 
 import pytest
@@ -223,3 +224,24 @@ def test_a_worker_submits_the_child_when_a_server_asks_whether_the_task_committe
         parent = client.get_task(task_id)
         child = client.get_task(parent.result)
         assert (parent.state, child.handler, child.parent_task_id) == ("SUCCEEDED", "receipt", task_id)
+
+
+@pytest.mark.parametrize("define", [as_task, as_step])
+def test_an_attempt_that_has_lost_its_lease_submits_its_child_with_the_parent(orbit, monkeypatch, define):
+    result = define(retry=3).enqueue()
+    publish, late = ChildPublisher.publish, []
+
+    def die_and_keep_the_request(publisher, key, child):
+        monkeypatch.setattr(ChildPublisher, "publish", publish)
+        late.append(partial(publish, publisher, key, child))
+        raise Died("after the commit")
+
+    monkeypatch.setattr(ChildPublisher, "publish", die_and_keep_the_request)
+    orbit.run_pending()
+    assert orbit.get_task(result.id).state == "SCHEDULED"
+
+    child_id = late[0]().task_id
+    run_all(orbit)
+
+    assert orbit.get_task(child_id).parent_task_id == orbit.get_task(result.id).task_id
+    assert (payments(), len(receipts)) == (1, 1)

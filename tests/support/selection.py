@@ -25,36 +25,23 @@ ABOVE_THE_DOMAIN = tuple(
     )
 )
 COMBINATIONS = "tests/system/combinations/test_combinations_model.py"
-# The slow tests that CI runs on each of their engines.
-SLOW_IN_CI_ON_EACH_ENGINE = (
+# CI adds these tests to its usual ones, on each of their engines.
+IN_CI_ON_EACH_ENGINE = (
     "tests/system/faults/test_killed_worker.py::test_the_reserve_of_a_killed_worker_returns_to_the_queue",
     "tests/releases/test_upgrades.py",
     "tests/sdk/contrib/django/relay/test_delegation.py::test_entries_are_marked_as_sent",
     *(f"{COMBINATIONS}::test_combined_features_keep_the_rules[{seed}]" for seed in (22, 32, 34)),
 )
-# The slow tests that CI runs on their main engine, unless they have the marker `beyond_ci`.
-SLOW_IN_CI = (
-    *(
-        f"tests/system/faults/test_{name}.py"
-        for name in ("crash_points", "crashing_task", "killed_worker", "step_crashes")
-    ),
-    *(f"tests/system/sdk/test_{name}.py" for name in ("atomic_tasks", "on_failure", "sequence_overlaps")),
-    *(f"tests/system/sdk/test_slow_links.py::test_large_{name}" for name in ("results", "offers[started]")),
-    *(f"tests/sdk/contrib/django/worker/test_{name}.py" for name in ("long_workflows", "snoozes")),
-    *(
-        "tests/releases/",
-        "tests/guides/",
-        "tests/sdk/contrib/django/relay/test_delegation.py",
-        COMBINATIONS,
-        "tests/system/deploy/test_restarts.py",
-        "tests/system/test_node_worker.py",
-        "tests/system/test_packages.py::test_a_wheel",
-        "tests/system/deploy/test_shipped_files.py",
-        "tests/system/test_practice.py",
-    ),
-    "tests/system/deploy/test_orderly_stops.py::test_deploys_do_not_fail_a_task_that_outlasts_each_drain",
-    *(f"tests/lifecycle_app/test_{name}.py" for name in ("crashes", "lifecycle_over_sockets")),
-    *(f"tests/sdk/contrib/celery/test_{name}.py" for name in ("crashes", "oracle")),
+# It adds these on their main engine, unless they have the marker `beyond_ci`.
+IN_CI = (
+    "tests/releases/",
+    "tests/guides/",
+    "tests/tasks_app/api/",
+    *(f"tests/system/faults/test_{name}.py" for name in ("crash_points", "killed_worker", "step_crashes")),
+    "tests/system/sdk/test_atomic_tasks.py",
+    "tests/sdk/contrib/django/relay/test_delegation.py",
+    "tests/system/test_packages.py::test_a_wheel",
+    "tests/system/deploy/test_shipped_files.py",
 )
 # The markers of every test. It is set only if pytest was given no paths.
 WHOLE_SUITE = pytest.StashKey[dict[str, set[str]]]()
@@ -103,11 +90,14 @@ def is_in_ci(test: str, markers: Set[str], engine: str) -> bool:
         return True
     if markers & {"serial", "old_release", "browser", "beyond_ci"}:
         return False
-    if "main_job" in markers or test.startswith(SLOW_IN_CI_ON_EACH_ENGINE):
+    if "main_job" in markers or test.startswith(IN_CI_ON_EACH_ENGINE):
         return True
-    if engine == _main_engine(test, markers):
-        return "slow" not in markers or test.startswith(SLOW_IN_CI)
-    return engine == MYSQL and "slow" not in markers and _is_of_domain(test, markers)
+    if engine != _main_engine(test, markers):
+        return False
+    if test.startswith(IN_CI):
+        return True
+    is_unit_test = not markers & {"database", "processes"}
+    return "slow" not in markers and (is_unit_test or _is_of_domain(test, markers))
 
 
 def areas_without_quick_test(tests: Mapping[str, Set[str]]) -> list[str]:

@@ -7,8 +7,8 @@ import pytest
 
 from tests.support.project_environments import DJANGO_VERSIONS, PINNED_DJANGO
 from tests.support.selection import (
-    SLOW_IN_CI,
-    SLOW_IN_CI_ON_EACH_ENGINE,
+    IN_CI,
+    IN_CI_ON_EACH_ENGINE,
     WHOLE_SUITE,
     areas_without_quick_test,
     engines_of,
@@ -71,15 +71,17 @@ def test_the_full_suite_runs_the_main_workflow_on_each_django():
     [
         ("system/faults", "processes each_engine slow", ""),
         ("system/faults", "processes each_engine slow smoke", "postgresql"),
-        ("system/faults", "processes each_engine", "postgresql"),
+        ("system/faults", "processes each_engine", ""),
         ("system/faults", "processes main_job", "mysql postgresql sqlite"),
         ("releases", "processes each_engine slow", "postgresql"),
         ("releases", "processes slow old_release", ""),
         ("releases", "processes slow beyond_ci", ""),
-        ("tasks_app/domain", "database", "mysql postgresql"),
+        ("tasks_app/domain", "database", "postgresql"),
+        ("tasks_app/domain", "database mariadb_only", "mysql"),
+        ("tasks_app/domain", "database sqlite_only", "sqlite"),
+        ("tasks_app/api", "database", "postgresql"),
+        ("tasks_app/admin", "database", ""),
         ("tasks_app/domain", "database slow", ""),
-        ("system/faults", "processes mariadb_only", "mysql"),
-        ("system/faults", "processes sqlite_only", "sqlite"),
         ("system/browser", "browser", ""),
         ("system/browser", "browser slow smoke", "postgresql"),
         ("sdk", "", "sqlite"),
@@ -96,7 +98,7 @@ def test_the_tests_that_ci_repeats_by_name_exist(pytestconfig):
         pytest.skip("needs the whole suite to be collected")
     tests = pytestconfig.stash[WHOLE_SUITE]
 
-    named = (*SLOW_IN_CI, *SLOW_IN_CI_ON_EACH_ENGINE)
+    named = (*IN_CI, *IN_CI_ON_EACH_ENGINE)
     assert [name for name in named if not any(test.startswith(name) for test in tests)] == []
 
 

@@ -121,7 +121,11 @@ FROM_WHEELS = [
     )
 ]
 CI = [
-    *(part.narrowed("not beyond_ci") for part in (ON_POSTGRESQL, ON_MARIADB, ON_SQLITE, IN_A_BROWSER)),
+    # More processes than these slow each other down until tests time out.
+    *(
+        replace(part, processes=processes).narrowed("not beyond_ci")
+        for part, processes in ((ON_POSTGRESQL, 3), (ON_SQLITE, 0), (ON_MARIADB, 0), (IN_A_BROWSER, 0))
+    ),
     MYSQL_CORE,
     *(part for part in FROM_WHEELS if "tests/system/test_readme.py" in part.paths),
 ]

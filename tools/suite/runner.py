@@ -16,7 +16,7 @@ from tools.suite.preparation import installation_for, start_engine
 from tools.suite.summary import Result
 from tools.suite.wheels import Installation
 
-PROCESSES_MAX = 6
+PROCESSES_MAX = 5
 POLL_SECONDS = 0.2
 STOP_SECONDS_MAX = 25
 

@@ -19,23 +19,28 @@ def broken_promises(site: Site) -> list[str]:
     unsettled = orders
     while unsettled and time.monotonic() < deadline:
         time.sleep(0.5)
-        unsettled = [order for order in unsettled if _wrong_results(site, order)]
+        ended = _ended_runs(journal.read(site.folder))
+        unsettled = [order for order in unsettled if _wrong_results(site, order, ended)]
     entries = journal.read(site.folder)
+    ended = _ended_runs(entries)
     return [
         *site.customers.failures,
-        *(finding for order in unsettled for finding in _wrong_results(site, order)),
+        *(finding for order in unsettled for finding in _wrong_results(site, order, ended)),
         *_wrong_counts(orders, entries, site.interrupted_exports),
         *_wrong_order(entries),
     ]
 
 
-def _wrong_results(site: Site, order: Order) -> list[str]:
+def _ended_runs(entries: list[journal.Entry]) -> set[tuple[str, int]]:
+    return {(entry.task, entry.order) for entry in entries if entry.event == "ended"}
+
+
+def _wrong_results(site: Site, order: Order, ended: set[tuple[str, int]]) -> list[str]:
     port = site.webs[0].port
     statuses = request(port, f"orders/{order.number}/results", **order.ids)
     findings = [f"{task} is {statuses[task]}" for task in order.ids if statuses[task] != outcome_of(task)]
     if "charge" in order.ids and request(port, f"orders/{order.number}/charges") != [order.ids["charge"]]:
         findings.append("its tag does not find the charge")
-    ended = {(entry.task, entry.order) for entry in journal.read(site.folder) if entry.event == "ended"}
     if "ship" in order.ids and ("apologize", order.number) not in ended:
         findings.append("the failure got no call")
     return [f"order {order.number}: {finding}" for finding in findings]

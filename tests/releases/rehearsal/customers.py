@@ -12,6 +12,7 @@ from urllib.parse import urlencode
 
 REQUEST_SECONDS_MAX = 60.0
 PAUSE_SECONDS = 0.3
+OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))  # Building one loads every root certificate.
 OUTCOMES = {"ship": "FAILED", "remind": "CANCELED"}  # The other tasks succeed.
 
 
@@ -26,8 +27,7 @@ def outcome_of(task: str) -> str:
 
 
 def request(port: int, path: str, **query: str) -> Any:
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with opener.open(f"http://127.0.0.1:{port}/{path}?{urlencode(query)}", timeout=REQUEST_SECONDS_MAX) as response:
+    with OPENER.open(f"http://127.0.0.1:{port}/{path}?{urlencode(query)}", timeout=REQUEST_SECONDS_MAX) as response:
         return json.load(response)
 
 

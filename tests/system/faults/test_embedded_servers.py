@@ -11,7 +11,6 @@ from tests.system.faults.restarted.journal import Entry, Work
 
 
 @pytest.mark.slow
-@pytest.mark.beyond_ci
 @pytest.mark.serial
 @pytest.mark.processes
 @pytest.mark.timeout(900)

@@ -344,7 +344,6 @@ class TestWithWorker:
         driver.wait_in_orbit("moved", "CANCELED")
 
 
-@pytest.mark.beyond_ci
 def test_a_burst_settles_results_and_leaves_a_restored_retry_to_an_operator(idle):
     idle.send("restored", run=[RETRY_LATER])
     idle.send("burst", "plain.s().set(queue='unlisted')", SUCCESS=[OUTAGE] * 2)
@@ -361,7 +360,6 @@ def test_a_burst_settles_results_and_leaves_a_restored_retry_to_an_operator(idle
     assert idle.project.rows(f"SELECT state FROM orbit_task WHERE task_id = '{task_id}'") == [("UNKNOWN",)]
 
 
-@pytest.mark.beyond_ci
 def test_retry_on_worker_lost_ends_at_max_retries_if_the_whole_worker_is_killed(tmp_path):
     with ExitStack() as stack:
         driver = Driver(celery_project(tmp_path, stack, tasks=TASKS, settings=SETTINGS, database="killed"))
@@ -384,7 +382,6 @@ def test_retry_on_worker_lost_ends_at_max_retries_if_the_whole_worker_is_killed(
 
 
 @pytest.mark.parametrize(("decision", "follower"), [("FAILED", "sent_errback"), ("SUCCEEDED", "plain")])
-@pytest.mark.beyond_ci
 def test_what_follows_a_decision_about_a_restored_task_is_unknown_too(tmp_path, decision, follower):
     with ExitStack() as stack:
         driver = Driver(celery_project(tmp_path, stack, tasks=TASKS, settings=SETTINGS, database="decided"))

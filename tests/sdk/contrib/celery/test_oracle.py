@@ -110,7 +110,6 @@ def test_each_side_differs_as_documented(with_database, scenario):
 
 
 @pytest.mark.parametrize("scenario", IN_THREADS)
-@pytest.mark.beyond_ci
 def test_the_thread_pools_agree(with_threads, scenario):
     assert_agreement(with_threads, scenario)
 
@@ -155,7 +154,6 @@ def test_during_a_switch_retries_and_chains_stay_on_their_broker(with_redis):
     assert [report["visited"] for report in with_redis] == [["celery"] * 3, ["orbit"] * 3]
 
 
-@pytest.mark.beyond_ci
 def test_after_a_switch_back_orbit_sends_retries_and_successors_to_the_restored_broker(project, redis):
     celery, orbit = deploy_both(project, f"{redis}/3", "back")
     chord = "canvas.chord([work.visit.s([]), work.visit.s([])])(work.visit.s()).id"

@@ -33,21 +33,21 @@ def was_requested(row: TaskRow) -> bool:
 
 
 def add_cancel(
-    ledger: Ledger, row: TaskRow, *, reason: str | None, actor: Actor, request_data: dict[str, Any] | None = None
+    ledger: Ledger, row: TaskRow, *, reason: str | None, actor: Actor, more_data: dict[str, Any] | None = None
 ) -> None:
     """Cancels the task at the ledger's next flush, or records the request if it is RUNNING or UNKNOWN.
 
-    `request_data` is added to the event CANCEL_REQUESTED.
+    `more_data` is added to the event.
     """
     revision = row.revision  # The ledger raises the row's revision, and the audit entry needs the earlier one.
     data = {"reason": reason} if reason else None
+    if more_data:
+        data = (data or {}) | more_data
     requested = {"cancel_requested_at": ledger.tx.now_us}
     if row.state is TaskState.UNKNOWN:
         inquiry_rows.ask_again(ledger.tx, row)
     if row.state in (TaskState.RUNNING, TaskState.UNKNOWN):
         ledger.notify_holder(row, HintKind.CANCEL_REQUESTED, "REQUESTED")
-        if request_data:
-            data = (data or {}) | request_data
         ledger.note(row, event=EventType.CANCEL_REQUESTED, data=data, changes=requested)
     else:
         ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "CANCELED")

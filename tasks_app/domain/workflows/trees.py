@@ -5,8 +5,8 @@ the cancel has yet to reach, so blockers wait for the second pass. A pass reads 
 after it has handled the parents, so it misses no child. If time runs out, it stores the *remainder* of a generation
 for a repeat of the cancel (`tree_walk.py`).
 
-A running task can still submit children after it was asked to stop. So the request to stop can carry a *tree mark*,
-which cancels such a child when it is submitted.
+A running task can still submit children after it was asked to stop, and so can a lost attempt that commits atomic work.
+So the cancel's event can carry a *tree mark*, which cancels such a child when it is submitted.
 """
 
 import json
@@ -36,7 +36,8 @@ from tasks_app.states import FINAL_STATES, EventType, TaskState
 
 BATCH_TASKS_MAX: Final = 200
 REFUSED_IDS_MAX: Final = 500
-_TREE_MARK: Final = "tree"  # a key in the data of a CANCEL_REQUESTED event
+_TREE_MARK: Final = "tree"  # a key in the data of one of `_CANCEL_EVENTS`
+_CANCEL_EVENTS: Final = (EventType.CANCEL_REQUESTED, EventType.CANCELED, EventType.UNKNOWN)
 
 
 class Scope(Enum):
@@ -189,13 +190,13 @@ def _cancel_trees(principal: Principal, cancels: Mapping[str, Cancel], is_over: 
 
 def cancel_of_late_child(parent: TaskRow) -> StandingCancel | None:
     """Returns the cancel that covers a new child of this locked task, if its tree was canceled."""
-    if parent.cancel_requested_at is None:
+    if parent.cancel_requested_at is None and parent.state is not TaskState.CANCELED:
         return None
-    request = _latest_request(parent)
-    if _TREE_MARK not in request:
-        return None
-    # Like a standing cancel, this applies on arrival.
-    return StandingCancel(parent.cancel_requested_at, Criteria(), SYSTEM, request.get("reason"))
+    events = Event.objects.filter(task_id=parent.task_id, type__in=_CANCEL_EVENTS).exclude(data=None)
+    for data in map(json.loads, events.order_by("-revision").values_list("data", flat=True)):
+        if _TREE_MARK in data:  # Like a standing cancel, this applies on arrival.
+            return StandingCancel(0, Criteria(), SYSTEM, data.get("reason"))
+    return None
 
 
 class _Pass:
@@ -375,8 +376,9 @@ def _cancel(ledger: Ledger, row: TaskRow, cancel: Cancel) -> Outcome:
             _add_tree_mark(ledger, row)
         return Outcome.REQUESTED
     if row.state in CANCELABLE:
-        request_data = {_TREE_MARK: True} if cancel.covers_tree else None
-        add_cancel(ledger, row, reason=cancel.reason, actor=cancel.actor, request_data=request_data)
+        may_have_started = row.attempts > 0 or row.state is TaskState.UNKNOWN
+        mark = {_TREE_MARK: True} if cancel.covers_tree and may_have_started else None
+        add_cancel(ledger, row, reason=cancel.reason, actor=cancel.actor, more_data=mark)
     elif row.state is not TaskState.CANCELED:
         return Outcome.SKIPPED
     # `add_cancel` has updated the row. A running task is still RUNNING, because its worker must stop it.

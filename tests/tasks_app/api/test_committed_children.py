@@ -3,6 +3,7 @@
 import pytest
 
 from tasks_app.domain.workflows.trees import Scope
+from tests.support.domain.inquiries import ATOMIC, Worker
 from tests.tasks_app import factories as f
 from tests.tasks_app.api.test_undo_children import submit
 
@@ -25,6 +26,22 @@ def test_a_cancel_of_the_tree_covers_the_child(caller, tenant, lost, runs_again)
     f.cancel(tenant, lost, scope=Scope.TREE)
 
     assert f.state(child_id) == "CANCELED"
+
+
+@pytest.mark.parametrize(("scope", "state"), [(Scope.TREE, "CANCELED"), (Scope.CHILDREN, "READY")])
+@pytest.mark.parametrize("is_atomic", [False, True], ids=["an atomic step", "an atomic task"])
+def test_only_an_earlier_cancel_of_the_tree_covers_a_late_child(caller, tenant, is_atomic, scope, state):
+    if is_atomic:
+        parent = Worker(tenant, ATOMIC).lose(retry=f.SAFE_AT_ONCE)
+    else:
+        parent = f.running(tenant, retry=f.SAFE_AT_ONCE)
+        f.lose(parent)
+    f.cancel(tenant, parent, scope=scope)
+    assert f.state(parent) == ("UNKNOWN" if is_atomic else "CANCELED")
+
+    late = submit(caller, "k", committed=True, parent_task_id=f.id_of(parent), parent_fencing_token="1")
+
+    assert f.state(late.expect(201).data["receipt"]["task_id"]) == state
 
 
 def test_the_next_attempt_repeats_the_child_without_a_conflict(caller, tenant, lost):

@@ -17,5 +17,5 @@ These terms add to those of docs/internals/architecture.md:
 - A *standing cancel* is a stored filter that cancels the matching tasks as they arrive from outboxes.
 - The *feed* lists a namespace's events by their *position*, which each gets some time after its commit.
 - *Retention* deletes, or *prunes*, old rows.
-- A *seek* is a read that jumps to one place in an index.
+- A *seek* is a range of an index, which a query reads without passing other rows.
 """

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from functools import partial
 
 from tasks_app.domain.core.claims import claims
-from tasks_app.domain.core.claims.candidates import queues_with_work
+from tasks_app.domain.core.claims.ready_queues import queues_with_work
 from tasks_app.domain.core.claims.values import Allocate, ClaimOutcome, ClaimRequest, in_order
 from tasks_app.instants import US_PER_SECOND, process_now_us
 from tasks_app.observability import tracing

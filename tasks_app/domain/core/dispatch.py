@@ -21,8 +21,8 @@ from tasks_app.domain.core.attempts import attempts, starting
 from tasks_app.domain.core.attempts.fallbacks import log_fallback
 from tasks_app.domain.core.attempts.starting import Grants, StartBatch
 from tasks_app.domain.core.claims import claims, index_bookmarks
-from tasks_app.domain.core.claims.candidates import FirstRead, plan_first_read
 from tasks_app.domain.core.claims.claims import ClaimOutcome, ClaimRequest, EmptyReason
+from tasks_app.domain.core.claims.first_read import FirstRead, plan_first_read
 from tasks_app.domain.core.ledger.transitions import Ledger
 from tasks_app.domain.core.submission.intake import Admission, Intake
 from tasks_app.domain.core.submission.registry import Unregistered

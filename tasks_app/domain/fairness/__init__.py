@@ -9,9 +9,7 @@ A key's *gate* has its limits and how much of them is used, and is *idle* if no 
 token bucket of its start rate, and its *allowance* is how many more tasks its limits permit. While a limit, a pause or
 a hold lets a key start no task, the key is *closed*, and the column `opens_at` makes claims skip it.
 
-A claim's `Capacity` says how many tasks it may take, and how many may be *urgent* (above priority 0 under STRICT). It
-has *tried* the tasks that it has locked, *passes* those that another transaction has taken, and reads *spares* to
-replace them. A `Read` yields queries and receives their rows, so that several reads share a round trip.
+`core.claims` defines the terms of a claim.
 
 A *count part* is a row in which one server counts a queue's tasks, to avoid locking the queue's row.
 

@@ -4,12 +4,12 @@ A unique key allows one unfinished task, which *holds* it. Later submissions *jo
 *receipt*, and add no task. A debounced call instead replaces the waiting task. A *merge* is the set of calls whose work
 one task does.
 
-A task is *stopping* while it runs although it was canceled. A key's row names its *newest* task. A second row, the
-*loan*, can name a *borrower*: another task with that key that may still run.
+A task is *stopping* while it runs although it was canceled. A key's row names its *newest* task. A second row can
+name a *borrower*: another task with that key that may still run.
 
 The core enters here:
 
     accept   `merges.Merges` and `unique_keys.new_task_id`
     claim    `earlier_runs.must_wait`
-    sweep    `overlaps.postponements`
+    sweep    `stopping_tasks.postponements`
 """

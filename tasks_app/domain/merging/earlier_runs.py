@@ -14,8 +14,8 @@ from tasks_app.databases.transactions import Tx
 from tasks_app.domain.core.ledger.transitions import Ledger
 from tasks_app.domain.core.records import late_attempts
 from tasks_app.domain.core.records.rows import TaskRow, lock
-from tasks_app.domain.merging import overlaps
-from tasks_app.domain.merging.overlaps import KeyUsers
+from tasks_app.domain.merging import unique_key_rows
+from tasks_app.domain.merging.unique_key_rows import KeyUsers
 from tasks_app.models import Task
 from tasks_app.states import LEASED, WAITING, TaskState
 
@@ -24,7 +24,7 @@ def must_wait(ledger: Ledger, tasks: Sequence[TaskRow]) -> set[str]:
     """Returns the IDs of those locked tasks that must not start yet."""
     followers = [task for task in tasks if task.follows_id is not None and not task.attempts]
     unique = [task for task in tasks if task.unique_key is not None]
-    users = overlaps.users_of_keys([task.task_id for task in unique])
+    users = unique_key_rows.users_of_keys([task.task_id for task in unique])
     other_ids = {task.follows_id for task in followers}
     for task_id, key in users.items():
         other_ids |= {key.newest_id, key.borrower_id} - {task_id}
@@ -77,5 +77,5 @@ def _waits_for_unique_key(tx: Tx, task: TaskRow, key: KeyUsers, others: _Others)
         return others.is_pending(key.newest_id, if_started=True)
     # The task was UNKNOWN and has lost its key. It must first borrow it and commit, so that other claims see it.
     if not others.is_pending(key.borrower_id):
-        overlaps.try_to_borrow(tx, key, task.task_id)
+        unique_key_rows.try_to_borrow(tx, key, task.task_id)
     return True

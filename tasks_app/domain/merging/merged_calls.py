@@ -16,7 +16,7 @@ from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query, insert_statement
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, reading
-from tasks_app.domain.merging import overlaps
+from tasks_app.domain.merging import unique_key_rows
 from tasks_app.domain.queries.reads import children_sql
 from tasks_app.domain.queries.tree_links import in_batches
 from tasks_app.models import Child, Merge, MergedCall, Task, UniqueKey
@@ -93,7 +93,7 @@ def lock_unique_keys_of(task_ids: Collection[str]) -> None:
     """Keeps calls from joining these tasks until the transaction ends. It must precede the locks of the tasks."""
     unique = with_ids(Task, task_ids).filter(unique_key__isnull=False)
     keys = unique.values_list("queue_id", "handler__handler", "unique_key")
-    key_ids = [overlaps.key_id(queue_id, handler, key) for queue_id, handler, key in keys if key is not None]
+    key_ids = [unique_key_rows.key_id(queue_id, handler, key) for queue_id, handler, key in keys if key is not None]
     if key_ids:
         list(with_ids(UniqueKey, key_ids).select_for_update().order_by("pk").values_list("pk"))
 

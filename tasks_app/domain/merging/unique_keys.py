@@ -25,8 +25,9 @@ from tasks_app.domain.core.records import late_attempts, rows
 from tasks_app.domain.core.records.references import reference_of
 from tasks_app.domain.core.submission import duplicates
 from tasks_app.domain.core.submission.values import IfHeld, Receipt, Submission
-from tasks_app.domain.merging import overlaps
-from tasks_app.domain.merging.overlaps import loan_id, with_key_of_stopping_task
+from tasks_app.domain.merging import unique_key_rows
+from tasks_app.domain.merging.stopping_tasks import next_check_at, with_key_of_stopping_task
+from tasks_app.domain.merging.unique_key_rows import borrower_row_id
 from tasks_app.domain.queries.reads import TaskView
 from tasks_app.domain.sequences import sequences
 from tasks_app.errors import FailedPrecondition
@@ -60,16 +61,16 @@ class UniqueKeys:
     `joined`, and passes a new task to `add`. At the end, `store` writes both.
     """
 
-    def __init__(self, newest: Mapping[str, str | None], tasks: Mapping[str, _Task]) -> None:
+    def __init__(self, task_ids: Mapping[str, str | None], tasks: Mapping[str, _Task]) -> None:
         self.joined: dict[str, tuple[Submission, Receipt]] = {}  # by idempotency key
-        self._newest = dict(newest)  # maps the ID of each key or loan to the task that its row names
+        self._task_ids = dict(task_ids)  # the task that each row of a key names, by the row's ID
         self._tasks = dict(tasks)
-        self._taken: set[str] = set()  # the IDs of changed keys
-        self._lent: set[str] = set()  # the IDs of changed loans
+        self._taken: set[str] = set()  # the IDs of the keys with a new newest task
+        self._lent: set[str] = set()  # the IDs of the keys with a new borrower
 
     @property
     def has_locks(self) -> bool:
-        return bool(self._newest)
+        return bool(self._task_ids)
 
     def receipt_to_join(self, submission: Submission, *, is_canceled: bool) -> Receipt | None:
         """Returns the task to join. A call that arrives canceled joins no holder, or it would cancel others' work."""
@@ -95,11 +96,11 @@ class UniqueKeys:
     def delayed_for_stopping_task(self, request: SubmitRequest, task: TaskView, now_us: int) -> TaskView:
         """Returns the new task, made SCHEDULED if it must wait for a task with its key that is still stopping.
 
-        This keeps the task from becoming READY. The loan is checked only later, by a claim.
+        This keeps the task from becoming READY. The borrower is checked only later, by a claim.
         """
         if not any(earlier.delays_next for earlier in self._tasks_with_key(request)):
             return task
-        available_at = max(task.available_at, overlaps.next_check_at(now_us, task.deadline_at))
+        available_at = max(task.available_at, next_check_at(now_us, task.deadline_at))
         return replace(task, state=TaskState.SCHEDULED, available_at=available_at)
 
     def add(self, request: SubmitRequest, receipt: Receipt, *, ends_at_once: bool, may_borrow: bool = False) -> None:
@@ -113,13 +114,13 @@ class UniqueKeys:
         if may_borrow and self._holder(request) is not None:
             self._lend(key_id, receipt.task_id)
             return
-        previous = self._tasks.get(self._newest[key_id] or "")
-        borrower = self._tasks.get(self._newest.get(loan_id(key_id)) or "")
-        # An interrupted task may still be running, so it becomes the borrower. But a key has only one loan, and a
-        # borrower that may still be running keeps it. Claims have then kept `previous` from running.
+        previous = self._tasks.get(self._task_ids[key_id] or "")
+        borrower = self._tasks.get(self._task_ids.get(borrower_row_id(key_id)) or "")
+        # An interrupted task may still be running, so it becomes the borrower. But a key has only one, and a
+        # borrower that may still be running stays. Claims have then kept `previous` from running.
         if previous is not None and previous.is_interrupted and not (borrower and borrower.may_still_act):
             self._lend(key_id, previous.receipt.task_id)
-        self._newest[key_id] = receipt.task_id
+        self._task_ids[key_id] = receipt.task_id
         self._taken.add(key_id)
 
     def note_unknown(self, task_id: str) -> None:
@@ -128,14 +129,14 @@ class UniqueKeys:
             self._tasks[task_id] = self._tasks[task_id]._replace(holds_key=False, is_interrupted=True)
 
     def _lend(self, key_id: str, task_id: str) -> None:
-        self._newest[loan_id(key_id)] = task_id
-        self._lent.add(loan_id(key_id))
+        self._task_ids[borrower_row_id(key_id)] = task_id
+        self._lent.add(key_id)
 
     def store(self, tx: Tx, namespace_id: str, policy: Policy) -> None:
         update = "UPDATE orbit_unique_key SET task_id = %s WHERE key_id = %s"
-        statements: list[Query] = [(update, [self._newest[key_id], key_id]) for key_id in self._taken]
-        for loan in self._lent:
-            statements += overlaps.loan_statements(loan, self._newest[loan])
+        statements: list[Query] = [(update, [self._task_ids[key_id], key_id]) for key_id in self._taken]
+        for key_id in self._lent:
+            statements += unique_key_rows.borrower_statements(key_id, self._task_ids[borrower_row_id(key_id)])
         statements += self._inserts_for_joined(tx, namespace_id, policy)
         if statements:
             tx.script(statements)
@@ -168,12 +169,12 @@ class UniqueKeys:
         key_id = _key_id(request)
         if key_id is None:
             return []
-        task_ids = [self._newest[key_id], self._newest.get(loan_id(key_id))]
+        task_ids = [self._task_ids[key_id], self._task_ids.get(borrower_row_id(key_id))]
         return [self._tasks[task_id] for task_id in task_ids if task_id in self._tasks]
 
 
 def _waits_in_sequence(tx: Tx, task_id: str) -> bool:
-    """Locks the task, so that no claim takes it before the loan of its key is committed."""
+    """Locks the task, so that no claim takes it before its key's new borrower is committed."""
     task = rows.lock(tx, [task_id]).get(task_id)
     return task is not None and sequences.is_behind(task)
 
@@ -186,7 +187,7 @@ def lock_unique_keys(tx: Tx, submissions: Sequence[Submission]) -> UniqueKeys:
     # Unlike a locking read, this upsert also locks new keys. It changes no existing row.
     insert, params = insert_statement("orbit_unique_key", ["key_id"], [[key_id] for key_id in key_ids])
     tx.execute(f"{insert} {tx.dialect.on_conflict('orbit_unique_key', ['key_id'], {'task_id': '{old}'})}", params)
-    row_ids = [*key_ids, *map(loan_id, key_ids)]
+    row_ids = [*key_ids, *map(borrower_row_id, key_ids)]
     key_rows = tx.rows(
         f"SELECT key_id, task_id FROM orbit_unique_key{tx.dialect.force_primary_key()}"
         f" WHERE key_id IN ({dialect.placeholders(row_ids)}){tx.dialect.for_update()}",
@@ -194,7 +195,7 @@ def lock_unique_keys(tx: Tx, submissions: Sequence[Submission]) -> UniqueKeys:
     )
     newest = dict(key_rows)
     task_ids = {*newest.values(), *(submission.recovered_id for submission in submissions)}
-    borrower_ids = {newest.get(loan_id(key_id)) for key_id in key_ids}
+    borrower_ids = {newest.get(borrower_row_id(key_id)) for key_id in key_ids}
     return UniqueKeys(newest, _read_tasks(tx, [task_id for task_id in task_ids if task_id is not None], borrower_ids))
 
 
@@ -244,4 +245,4 @@ def _read_tasks(tx: Tx, task_ids: Collection[str], borrower_ids: Collection[str 
 def _key_id(request: SubmitRequest) -> str | None:
     if request.unique_key is None:
         return None
-    return overlaps.key_id(request.queue_id, request.handler, request.unique_key)
+    return unique_key_rows.key_id(request.queue_id, request.handler, request.unique_key)

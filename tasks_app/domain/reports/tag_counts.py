@@ -2,8 +2,8 @@
 
 The *tag index* is the table `orbit_task_tag`. Its rows, `g` in SQL, have a task's `final_state`, or else NOT_ENDED. The
 first query counts them by that column, which cannot tell the unfinished states apart, nor dead letters from other
-failed tasks. So the second query *inspects* those tasks, which is slower and has a lower limit. A *seek* is the FROM
-and WHERE clauses of one range of the index.
+failed tasks. So the second query *inspects* those tasks, which is slower and has a lower limit. Each seek is given
+by its FROM and WHERE clauses.
 """
 
 from collections import Counter

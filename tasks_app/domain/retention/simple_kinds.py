@@ -19,7 +19,7 @@ from tasks_app import ids
 from tasks_app.contract.idempotency_keys import repeating_task_of
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, run_transaction
-from tasks_app.domain.merging.overlaps import with_key_of_stopping_task
+from tasks_app.domain.merging.stopping_tasks import with_key_of_stopping_task
 from tasks_app.domain.reports import throughput
 from tasks_app.domain.retention import kind
 from tasks_app.domain.retention.kind import BEFORE_ALL_IDS, Found, Kind, Row, Scan, assumed_now, cutoff_of

@@ -17,7 +17,7 @@ from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.core.records import late_attempts, rows
 from tasks_app.domain.core.records.rows import TaskRow
-from tasks_app.domain.merging import overlaps
+from tasks_app.domain.merging import stopping_tasks
 from tasks_app.instants import NEVER_AT, from_datetime, to_datetime
 from tasks_app.models import SequencePlace, Task
 from tasks_app.states import FINAL_STATES, TaskState
@@ -127,7 +127,7 @@ def _set_head(tx: Tx, sequence: SequenceRow, place: Place, head: TaskRow | None,
     is_halted = not is_still_running and head is not None and head.state is TaskState.FAILED
     sequence.halted_at = (sequence.halted_at or tx.now_us) if is_halted else None
     if is_still_running:
-        sequence.recheck_at = tx.now_us + overlaps.RECHECK_US
+        sequence.recheck_at = tx.now_us + stopping_tasks.RECHECK_US
     else:
         sequence.recheck_at = tx.now_us if head is None else None
 
@@ -161,7 +161,9 @@ def _first_remaining(tx: Tx, sequences: Collection[SequenceRow], leaving: Collec
 
 def _new_heads(tx: Tx, heads: Sequence[tuple[TaskRow, int | None]]) -> list[NewHead]:
     # A task must wait while a canceled one with its unique key still runs. Admission gives such a task a `due_at`.
-    must_wait = overlaps.with_key_of_stopping_task(tx, [task.task_id for task, due_at in heads if due_at is not None])
+    must_wait = stopping_tasks.with_key_of_stopping_task(
+        tx, [task.task_id for task, due_at in heads if due_at is not None]
+    )
     new_heads = []
     for task, due_at in heads:
         now_us = max(tx.now_us, task.created_at)  # It may have been accepted after we read the clock.

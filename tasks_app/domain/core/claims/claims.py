@@ -22,10 +22,10 @@ from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import TRANSACTION_SECONDS_MAX, Tx, run_transaction, run_verified_transaction
 from tasks_app.domain.core.attempts.starting import Grants
 from tasks_app.domain.core.claims import candidates as claim_candidates
-from tasks_app.domain.core.claims import index_bookmarks, lookahead, reservation
-from tasks_app.domain.core.claims.candidates import FirstRead
+from tasks_app.domain.core.claims import first_read, index_bookmarks, lookahead, ready_queues, reservation
 from tasks_app.domain.core.claims.capacity import Capacity
 from tasks_app.domain.core.claims.crash_isolation import CrashIsolation
+from tasks_app.domain.core.claims.first_read import FirstRead
 from tasks_app.domain.core.claims.ready_index import Seek
 from tasks_app.domain.core.claims.reservation import LockedCandidates
 from tasks_app.domain.core.claims.values import Candidate, ClaimOutcome, ClaimRequest, EmptyReason, Offer
@@ -75,7 +75,7 @@ def _claim_in(
     ledger: Ledger, request: ClaimRequest, grants: Grants, first: FirstRead | None, *, wait_for_resource_keys: bool
 ) -> ClaimOutcome:
     ends_at = time.monotonic() + _RESERVATION_SHARE_MAX * settings.ORBIT.reservation_ms / 1000
-    capacity, seeks, candidates = claim_candidates.read_with_capacity(ledger, request, grants, first)
+    capacity, seeks, candidates = first_read.read_with_capacity(ledger, request, grants, first)
     if capacity.remaining < 1:
         return ClaimOutcome(offers=(), reason=capacity.reason or EmptyReason.NO_WORK, retry_at=capacity.retry_at)
 
@@ -102,7 +102,7 @@ def _claim_in(
 
 def _claim_with_retries(request: ClaimRequest, within_seconds: float) -> ClaimOutcome:
     # A speculative claim expects no work, so a plain read may save the transaction.
-    if request.is_empty or (request.is_speculative and not claim_candidates.has_ready_tasks(request.queue_ids)):
+    if request.is_empty or (request.is_speculative and not ready_queues.has_ready_tasks(request.queue_ids)):
         return ClaimOutcome(offers=(), reason=EmptyReason.NO_WORK)
 
     def run(tx: Tx) -> ClaimOutcome:

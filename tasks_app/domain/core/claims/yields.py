@@ -10,7 +10,7 @@ from django.conf import settings
 
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_transaction
-from tasks_app.domain.core.claims.candidates import claimable
+from tasks_app.domain.core.claims.first_read import claimable
 from tasks_app.domain.core.claims.values import Candidate, ClaimRequest
 from tasks_app.domain.core.ledger.transitions import Ledger
 from tasks_app.domain.core.records.rows import TaskRow, lock

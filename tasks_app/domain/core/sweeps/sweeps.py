@@ -23,7 +23,7 @@ from tasks_app.domain.core.records import wake_index
 from tasks_app.domain.core.records.inquiry_rows import Declarations
 from tasks_app.domain.core.records.rows import TaskRow, lock
 from tasks_app.domain.core.sweeps.selection import LOOKAHEAD_US, BatchSelector, DueTask
-from tasks_app.domain.merging import overlaps
+from tasks_app.domain.merging import stopping_tasks
 from tasks_app.domain.workflows import waits
 from tasks_app.runtime.failure_backoff import is_lock_error, may_be_caused_by_a_row, short_lock_timeout
 from tasks_app.runtime.hints import Hint, HintKind, subscribe
@@ -75,7 +75,7 @@ def _sweep_batch(due: Sequence[DueTask]) -> int:
 
         ledger = Ledger(tx)
         declarations = Declarations(tx, rows.values())
-        postponed = overlaps.postponements(tx, rows.values())
+        postponed = stopping_tasks.postponements(tx, rows.values())
         due_since = waits.held_back_since(tx, rows.values())
         changed = 0
         for task_id, row in rows.items():

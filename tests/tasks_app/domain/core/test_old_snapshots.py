@@ -11,7 +11,7 @@ from tasks_app.contract.bookmarks import Bookmarks
 from tasks_app.databases import bookmarks as time_bookmarks
 from tasks_app.databases.bookmarks import bookmarks
 from tasks_app.domain.core.claims import index_bookmarks
-from tasks_app.domain.core.claims.candidates import queues_with_work
+from tasks_app.domain.core.claims.ready_queues import queues_with_work
 from tasks_app.domain.queries import event_feed
 from tasks_app.models import Event
 from tasks_app.runtime import hints

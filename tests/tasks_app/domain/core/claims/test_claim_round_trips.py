@@ -6,7 +6,7 @@ import pytest
 from django.db import connection
 
 from tasks_app.databases.transactions import run_transaction
-from tasks_app.domain.core.claims import candidates, claims, reservation
+from tasks_app.domain.core.claims import claims, first_read, reservation
 from tasks_app.domain.core.dispatch import run_cycle
 from tasks_app.domain.core.records import rows
 from tasks_app.domain.core.submission import registry
@@ -133,7 +133,7 @@ def test_a_claim_locks_neither_unused_spares_nor_tasks_that_were_taken_since_its
         claim(tenant, limit=4)
         probes.append(race_after(monkeypatch, reservation, "lock_tasks", unlocked))
 
-    race_after(monkeypatch, candidates, "read_with_capacity", rival)
+    race_after(monkeypatch, first_read, "read_with_capacity", rival)
     assert claim(tenant, limit=2)[0] == tasks[6:8]
     assert probes == [[{*tasks[:6], *tasks[8:]}]]
 

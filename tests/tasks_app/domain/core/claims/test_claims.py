@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from django.conf import settings
 
-from tasks_app.domain.core.claims import candidates, claims, reservation
+from tasks_app.domain.core.claims import claims, first_read, reservation
 from tasks_app.domain.core.claims.values import Candidate, EmptyReason, Offer, in_order
 from tasks_app.domain.upkeep import checks
 from tasks_app.rules.attempt_items import Answer
@@ -294,7 +294,7 @@ def test_a_permit_that_another_node_took_since_the_read_is_not_taken_twice(tenan
     """Both have seen one free permit; the guarded counter lets one of them have it, the other looks again."""
     f.change_queue(tenant, max_running=1)
     first, second = f.submit_many(tenant, 2)
-    other = race_after(monkeypatch, candidates, "read_with_capacity", lambda: f.claim_ids(tenant))
+    other = race_after(monkeypatch, first_read, "read_with_capacity", lambda: f.claim_ids(tenant))
     assert (f.claim(tenant).reason, other) == (EmptyReason.QUEUE_LIMIT, [[first]])
     assert (f.state(first), f.state(second)) == (S.RESERVED, S.READY)
 

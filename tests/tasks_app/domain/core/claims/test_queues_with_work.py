@@ -1,6 +1,6 @@
 """Which queues have tasks standing in line."""
 
-from tasks_app.domain.core.claims.candidates import queues_with_work
+from tasks_app.domain.core.claims.ready_queues import queues_with_work
 from tests.tasks_app import factories as f
 from tests.tasks_app.factories import Tenant
 

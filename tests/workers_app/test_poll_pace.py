@@ -37,7 +37,7 @@ def test_an_event_counts_as_announced_only_if_its_notification_follows_closely(c
     assert pace.is_quiet
 
 
-@pytest.mark.parametrize(("adds_work", "per_second"), [(True, 10), (False, 2)])
+@pytest.mark.parametrize(("adds_work", "per_second"), [(True, 50), (False, 2)])
 def test_a_stream_sends_few_notifications_and_no_commit_meets_a_quiet_server(clock, settings, adds_work, per_second):
     settings.ORBIT = replace(settings.ORBIT, database_notify=True)
     announcer, pace = Announcer(), PollPace()
@@ -49,7 +49,7 @@ def test_a_stream_sends_few_notifications_and_no_commit_meets_a_quiet_server(clo
             announcer.announce(adds_work=adds_work)
             assert not pace.is_quiet
 
-    assert send.call_count <= 10 * per_second + 5
+    assert send.call_count == pytest.approx(10 * per_second, abs=5)
 
 
 def test_a_few_tasks_in_quick_succession_are_each_announced(clock, settings):

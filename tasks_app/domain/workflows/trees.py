@@ -192,8 +192,9 @@ def cancel_of_late_child(parent: TaskRow) -> StandingCancel | None:
     """Returns the cancel that covers a new child of this locked task, if its tree was canceled."""
     if parent.cancel_requested_at is None and parent.state is not TaskState.CANCELED:
         return None
-    events = Event.objects.filter(task_id=parent.task_id, type__in=_CANCEL_EVENTS).exclude(data=None)
-    for data in map(json.loads, events.order_by("-revision").values_list("data", flat=True)):
+    events = Event.objects.filter(task_id=parent.task_id, type__in=_CANCEL_EVENTS)
+    for text in events.order_by("-revision").values_list("data", flat=True):
+        data = json.loads(text or "{}")
         if _TREE_MARK in data:  # Like a standing cancel, this applies on arrival.
             return StandingCancel(0, Criteria(), SYSTEM, data.get("reason"))
     return None

@@ -88,9 +88,7 @@ def reads_without_a_seek():
     return found
 
 
-@pytest.mark.parametrize(
-    "rows", [1000, pytest.param(1_000_000, marks=[pytest.mark.slow, pytest.mark.timeout(1800)])]
-)
+@pytest.mark.parametrize("rows", [1000, pytest.param(1_000_000, marks=[pytest.mark.slow, pytest.mark.timeout(1800)])])
 @pytest.mark.parametrize("finished", [None, 1, 20], ids=lambda count: f"analyzed with {count} tasks")
 def test_plans_seek_in_empty_tables_and_in_large_ones(tenant, monkeypatch, rows, finished):
     def run_all():

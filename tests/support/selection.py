@@ -25,24 +25,25 @@ ABOVE_THE_DOMAIN = tuple(
     )
 )
 COMBINATIONS = "tests/system/combinations/test_combinations_model.py"
-# CI adds these tests to its usual ones, on each of their engines.
+# CI runs these on each of their engines, even if they are slow.
 IN_CI_ON_EACH_ENGINE = (
     "tests/system/faults/test_killed_worker.py::test_the_reserve_of_a_killed_worker_returns_to_the_queue",
     "tests/releases/test_upgrades.py",
     "tests/sdk/contrib/django/relay/test_delegation.py::test_entries_are_marked_as_sent",
     *(f"{COMBINATIONS}::test_combined_features_keep_the_rules[{seed}]" for seed in (22, 32, 34)),
 )
-# It adds these on their main engine, unless they have the marker `beyond_ci`.
+# It runs these on their main engine, unless they have the marker `beyond_ci`.
 IN_CI = (
     "tests/releases/",
     "tests/guides/",
-    "tests/tasks_app/api/",
     *(f"tests/system/faults/test_{name}.py" for name in ("crash_points", "killed_worker", "step_crashes")),
     "tests/system/sdk/test_atomic_tasks.py",
     "tests/sdk/contrib/django/relay/test_delegation.py",
     "tests/system/test_packages.py::test_a_wheel",
     "tests/system/deploy/test_shipped_files.py",
 )
+# CI runs only the quick tests and the unit tests of these folders, because the rest would take it past 30 minutes.
+COSTLY = ("tests/tasks_app/admin/", "tests/sdk/contrib/")
 # The markers of every test. It is set only if pytest was given no paths.
 WHOLE_SUITE = pytest.StashKey[dict[str, set[str]]]()
 
@@ -97,7 +98,7 @@ def is_in_ci(test: str, markers: Set[str], engine: str) -> bool:
     if test.startswith(IN_CI):
         return True
     is_unit_test = not markers & {"database", "processes"}
-    return "slow" not in markers and (is_unit_test or _is_of_domain(test, markers))
+    return "slow" not in markers and (is_unit_test or not test.startswith(COSTLY))
 
 
 def areas_without_quick_test(tests: Mapping[str, Set[str]]) -> list[str]:

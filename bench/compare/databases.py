@@ -177,6 +177,11 @@ class PostgreSQL(ServerDatabase):
     def truncate(self, tables: Sequence[str]) -> None:
         self.query(f"TRUNCATE {', '.join(tables)} CASCADE")
 
+    def update_statistics(self) -> None:
+        """Analyze the tables that have filled, as autovacuum would within a minute."""
+        filled = "SELECT schemaname, relname FROM pg_stat_user_tables WHERE pg_relation_size(relid) > 8192"
+        self.query(*(f"ANALYZE {schema}.{table}" for schema, table in self.query(filled)))
+
     def remove_dead_rows(self) -> None:
         self.query(f"VACUUM FULL {', '.join(self.tables())}")
 

@@ -161,6 +161,8 @@ class RunningFleet(ExitStack):
         try:
             self._enqueue(max(1, round(backlog - self._waiting())))
             self._wait_until(lambda: not self._is_relaying(), "the relay")
+            if isinstance(self._database, PostgreSQL):  # Otherwise a plan depends on when autovacuum last ran.
+                self._database.update_statistics()
         finally:
             self._set_paused(paused=False)
         waiting = self._waiting()

@@ -34,6 +34,11 @@ class SequenceOperator:
         while not self._stage.finished.wait(PAUSE_SECONDS):
             with contextlib.suppress(httpx2.HTTPError, *outage_errors()):  # The next round finds what is left.
                 self._look_and_act()
+
+    def fill_queue_in_turns(self) -> None:
+        """Has a thread of its own, because an audit can take longer than the queue is to stay full."""
+        while not self._stage.finished.wait(PAUSE_SECONDS):
+            with contextlib.suppress(httpx2.HTTPError, *outage_errors()):  # The next round sets the limit.
                 self._set_limit()
 
     def _set_limit(self) -> None:

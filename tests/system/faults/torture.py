@@ -187,7 +187,8 @@ class Torture(Stage):
         if self.courier:
             self.courier.start()
             self.samples.changing.add(self.courier.operator.queues["narrow"])
-            observers += [self.courier.operator.run, self.courier.watch_snoozes]
+            operator = self.courier.operator
+            observers += [operator.run, operator.fill_queue_in_turns, self.courier.watch_snoozes]
         if self.teller:  # Its tenant has no operator.
             self.teller.start(transfers=sys.maxsize, rate=self.transfers, workers=WORKERS, slots=TELLER_SLOTS)
         loads = []

@@ -26,6 +26,7 @@ from tests.system.faults.parties import ANSWER_SECONDS
 ROUTES = 16  # sequence keys; few, so that scanners meet
 PAUSE_SECONDS = 0.3, 1.5
 BACKLOG_MAX = 60  # outbox entries and waiting tasks
+PROVOKED_REFUSALS = 3  # for each scanner
 # Most scans meet a mishap, because only a few hundred run in ten minutes of faults.
 FATES = 8 * ["arrives"] + 6 * ["stumbles", "needs a replay"] + 4 * ["expires"] + ["raises", "vanishes"]
 
@@ -54,13 +55,17 @@ def main(queues: dict[str, str], urls: list[str]) -> None:
 
     token = json.loads(Path(os.environ["ORBIT_CREDENTIALS_FILE"]).read_text())["token"]
     api, dice = AnyNode(urls, token, timeout=ANSWER_SECONDS), random.Random()
+    refused: set[str] = set()
     while not Path("stop").exists():
         time.sleep(dice.uniform(*PAUSE_SECONDS))
-        group, way = secrets.token_hex(6), dice.choice([OUTBOX, HTTP])
-        scans = _deal(group, way, list(queues), dice)
+        group = secrets.token_hex(6)
         try:
-            if _has_backlog(api):
+            # On a slow machine the backlog hardly ever ends, so a few batches go to the full queue in spite of it.
+            provokes_refusal = len(refused) < PROVOKED_REFUSALS and _has_limit(api, queues["narrow"])
+            if not provokes_refusal and _has_backlog(api):
                 continue
+            way = HTTP if provokes_refusal else dice.choice([OUTBOX, HTTP])
+            scans = _deal(group, way, list(queues), dice)
             history().write("scanning", group=group, way=way, scans=scans)
             if way == OUTBOX:
                 _enqueue(scans)
@@ -68,11 +73,17 @@ def main(queues: dict[str, str], urls: list[str]) -> None:
                 while codes := _submit(api, scans, queues):
                     if "QUEUE_FULL" in codes:
                         history().write("no room for scans", group=group)
+                        refused.add(group)
                     time.sleep(1)
             history().write("scanned", group=group)
         except (Error, httpx2.HTTPError) as error:
             history().write("round abandoned", error=repr(error))
             connection.close()
+
+
+def _has_limit(api: Api, queue_id: str) -> bool:
+    answer = api.get(f"/v1/queues/{queue_id}")
+    return answer.status != 503 and answer.expect(200).data["queue"]["max_unfinished"] is not None
 
 
 def _has_backlog(api: Api) -> bool:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
+from itertools import batched
 from typing import NamedTuple
 
 from orbit_sdk.client.sensitive import task_with_payload
@@ -43,6 +44,9 @@ _log = logging.getLogger("orbit_sdk.settled")
 # The pause between polls. The lease by which one instance does the polling must last longer.
 CHECK_SECONDS = 3.0
 LONGEST_DELAY_SECONDS = 300.0
+# An outage makes a worker read the tasks of unconfirmed endings again. If it confirmed only whole pages, frequent
+# outages could keep it from ever getting through one.
+READS_PER_CONFIRMATION = 8
 # These errors are temporary or affect every ending, so `Postponed` raises them instead of postponing one task.
 _GENERAL_ERRORS = (OutcomeUnknown, Unavailable, Unauthenticated, RateLimited)
 _KINDS = {ON_FAILURE: EndingKind.FAILURE, ON_SETTLED: EndingKind.SETTLEMENT}
@@ -121,9 +125,12 @@ class Watcher:
         while len(page) == ENDINGS_MAX and not any(map(self._is_new, page)):
             page = self._unconfirmed(after=page[-1].ending_id)
         new = [ending for ending in page if self._is_new(ending)]
-        followed = [ending for ending in new if self._attempt(ending)]
-        confirm(self._client, followed)
-        has_progressed = bool(followed) or any(ending.handler not in self._without_room for ending in new)
+        has_progressed = False
+        for group in batched(new, READS_PER_CONFIRMATION, strict=False):
+            followed = [ending for ending in group if self._attempt(ending)]
+            confirm(self._client, followed)
+            has_progressed |= bool(followed)
+        has_progressed |= any(ending.handler not in self._without_room for ending in new)
         return len(page) if has_progressed else 0
 
     def _attempt(self, ending: Ending) -> bool:

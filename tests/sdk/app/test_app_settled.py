@@ -2,16 +2,19 @@
 
 import threading
 from collections.abc import Iterator
+from contextlib import suppress
 from decimal import Decimal
 from typing import Any
 from unittest import mock
 
 import pytest
 
-from orbit_sdk import AlreadyExists, App, ConfigError, Context, Unknown
+from orbit_sdk import AlreadyExists, App, ConfigError, Context, Unavailable, Unknown
 from orbit_sdk.app.follow_ups import AppFollowUps
+from orbit_sdk.tasks import endings
 from orbit_sdk.tasks.endings import CHECK_SECONDS
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
+from tests.support.sdk.outages import outage_after_reads
 
 
 @pytest.fixture
@@ -177,3 +180,17 @@ def test_a_worker_warns_about_a_follower_that_cannot_take_the_arguments(original
     AppFollowUps(app, app.client).run(stopped)
 
     assert [problem in message for message in caplog.messages] == ([] if problem is None else [True])
+
+
+def test_a_backlog_is_followed_up_although_outages_interrupt_every_round(orbit: InMemoryOrbit) -> None:
+    calls: list[Any] = []
+    app = shop(calls)
+    for amount in range(30):
+        charge_and_settle(orbit, app, str(amount))
+
+    for _ in range(5):
+        with outage_after_reads(endings, 12), suppress(Unavailable):
+            AppFollowUps(app, orbit).run_once()
+    orbit.run_pending(app.handlers)
+
+    assert sorted(amount for amount, _, _ in calls) == list(range(30))

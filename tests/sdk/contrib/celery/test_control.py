@@ -135,6 +135,10 @@ def test_a_synchronizer_leaves_the_endings_of_another_projects_tasks_to_that_pro
     assert web("follow_with_other_code()") == [1, 0]
 
 
+def test_a_synchronizer_gets_through_a_backlog_although_outages_interrupt_every_round(web):
+    assert web("follow_between_outages()") == [30, 0, ["REVOKED"]]
+
+
 def test_a_real_worker_is_purged_inspected_and_told_to_terminate(project, web):
     def wait_for(expression):
         eventually(lambda: web(expression) is True, timeout=SECONDS)

@@ -48,7 +48,7 @@ from orbit_sdk.encoding.names import reference_of
 from orbit_sdk.errors import NotFound
 from orbit_sdk.states import EventType, TaskState
 from orbit_sdk.tasks import endings
-from orbit_sdk.tasks.endings import Ending, inheriting
+from orbit_sdk.tasks.endings import READS_PER_CONFIRMATION, Ending, inheriting
 from orbit_sdk.worker.databases.guard import own_statements
 
 _log = logging.getLogger("orbit_sdk.celery")
@@ -132,16 +132,22 @@ class Synchronizer:
     def _read_endings(self) -> int:
         """Handle and confirm one page of endings, and return its length."""
         page = endings.watch(self._client, EndingKind.CELERY, skipped_handlers=self._foreign)
-        if page:
-            self._handle_endings(page)
-            # If a task has run although this code lacks it, its endings belong to another project or release, and stay
-            # unconfirmed.
-            have_run = {ending.handler for ending in page if ending.state not in _MAY_NOT_HAVE_RUN}
-            self._foreign += sorted(have_run.difference(self._app.tasks))[: HANDLERS_MAX - len(self._foreign)]
-            endings.confirm(self._client, [ending for ending in page if ending.handler not in self._foreign])
+        if not page:
+            return 0
+        never_begun = self._handle_endings(page)
+        # If a task has run although this code lacks it, its endings belong to another project or release, and stay
+        # unconfirmed.
+        have_run = {ending.handler for ending in page if ending.state not in _MAY_NOT_HAVE_RUN}
+        self._foreign += sorted(have_run.difference(self._app.tasks))[: HANDLERS_MAX - len(self._foreign)]
+        own = [ending for ending in page if ending.handler not in self._foreign]
+        endings.confirm(self._client, [ending for ending in own if ending.task_id not in never_begun])
+        for task_ids in batched(sorted(never_begun), READS_PER_CONFIRMATION, strict=False):
+            _check_now({reference for task_id in task_ids if (reference := self._reference_of(task_id))})
+            endings.confirm(self._client, [ending for ending in own if ending.task_id in task_ids])
         return len(page)
 
-    def _handle_endings(self, page: Sequence[Ending]) -> None:
+    def _handle_endings(self, page: Sequence[Ending]) -> set[str]:
+        """Return the IDs of the tasks that are left, because they ended before any attempt linked their delivery."""
         latest = {ending.task_id: ending for ending in sorted(page, key=lambda ending: int(ending.revision))}
         canceled_task_ids = {ending.task_id for ending in latest.values() if ending.event_type is EventType.CANCELED}
         if len(canceled_task_ids) >= revocations.BATCH_MIN:
@@ -158,13 +164,12 @@ class Synchronizer:
                 agreeing_references.add(reference)
             else:
                 references_to_check.add(reference)
-        for task_id in latest.keys() - linked_task_ids:
-            unlinked_reference = self._reference_if_never_begun(latest[task_id])
-            if unlinked_reference is not None:
-                references_to_check.add(unlinked_reference)
         if agreeing_references:
             statements.delete(agreeing_references)
-        statements.change_many(references_to_check, partial(statements.update_many, is_urgent=True, check_at=_DUE_NOW))
+        _check_now(references_to_check)
+        # A task that has succeeded has had an attempt.
+        unlinked = latest.keys() - linked_task_ids
+        return {task_id for task_id in unlinked if latest[task_id].event_type is not EventType.SUCCEEDED}
 
     def _add_batch(self, task_ids: set[str]) -> set[str]:
         """Remove canceled tasks from their queues, and take their deliveries as a batch for `_settle_batch`.
@@ -208,14 +213,10 @@ class Synchronizer:
         statements.change_many(entry_ids, partial(_schedule_checks, taken_until))
         return True
 
-    def _reference_if_never_begun(self, ending: Ending) -> str | None:
-        """Return the reference of the delivery of a task that ended before any attempt linked it.
-
-        Only the task's payload has that reference. A task that has succeeded has had an attempt, so it is not read.
-        """
-        if ending.event_type is not EventType.SUCCEEDED:
-            with suppress(NotFound):  # The task was pruned.
-                return reference_in(task_with_payload(self._client, ending.task_id).payload)
+    def _reference_of(self, task_id: str) -> str | None:
+        """Return the reference of an unlinked delivery, which only the task's payload has."""
+        with suppress(NotFound):  # The task was pruned.
+            return reference_in(task_with_payload(self._client, task_id).payload)
         return None
 
     def _settle_due(self, stopping: threading.Event) -> bool:
@@ -266,6 +267,10 @@ class Synchronizer:
         pause = min(max(shortest, age / 2), longest)
         # If an ending was read meanwhile, it has freed the delivery, and its urgent check must stay.
         row.filter(check_at=taken_until).update(check_at=time.time() + pause, is_urgent=next_check is NextCheck.SOON)
+
+
+def _check_now(references: set[str]) -> None:
+    statements.change_many(references, partial(statements.update_many, is_urgent=True, check_at=_DUE_NOW))
 
 
 def _outbox() -> QuerySet[OutboxEntry]:

@@ -94,6 +94,29 @@ def follow_with_other_code():
         return counts
 
 
+def follow_between_outages():
+    """Returns the number of unconfirmed endings before and after five rounds, none of which can read all tasks."""
+    from contextlib import suppress
+
+    from orbit_sdk import Unavailable
+    from orbit_sdk.contrib.celery.worker import synchronizer
+    from orbit_sdk.testing import orbit_in_memory
+    from tests.support.sdk.outages import outage_after_reads
+
+    with orbit_in_memory() as orbit, mock.patch.object(revocations, "BATCH_MIN", 100):  # A batch reads no task.
+        results = [app.send_task("missing") for _ in range(30)]
+        with mock.patch.object(synchronizer.Synchronizer, "catch_up"):
+            orbit.run_pending()
+        orbit.cancel_tasks(queue="celery")
+        before = len(orbit.store.endings["CELERY"])
+        for _ in range(5):
+            with outage_after_reads(synchronizer, 12), suppress(Unavailable):
+                synchronizer.Synchronizer(app, orbit).catch_up()
+        after = len(orbit.store.endings["CELERY"])
+        orbit.run_pending()
+        return [before, after, list({one.state for one in results})]
+
+
 def purge_while_synchronizer_waits():
     from orbit_sdk.contrib.celery.worker.synchronizer import Synchronizer
     from orbit_sdk.contrib.django.relay import Relay

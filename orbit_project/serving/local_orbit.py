@@ -37,10 +37,6 @@ class LocalOrbit(Orbit):
     @abstractmethod
     def _actor(self, principal: Principal) -> Actor: ...
 
-    @abstractmethod
-    def _same_call(self, principal: Principal, key: str, request: str) -> str | None:
-        """After an idempotency conflict, return the ID of the key's task if that is the same call."""
-
     def _on_accept(self, rows: Sequence[Row]) -> OnAccept | None:
         return None
 
@@ -63,19 +59,16 @@ class LocalOrbit(Orbit):
             raise Unsendable(error.code, error.message) from error
         if not any(answer.status == Status.DONE for answer in answers):
             self._read_principal()  # The rows of a revoked credential are only told to wait.
-        return [self._reconsidered(principal, row, answer) for row, answer in zip(rows, answers, strict=True)]
+        return [self._reconsidered(row, answer) for row, answer in zip(rows, answers, strict=True)]
 
-    def _reconsidered(self, principal: Principal, row: Row, answer: Answer) -> Answer:
-        """Take back a refusal if the queue was only just deleted, or if the key's task is the same call."""
+    def _reconsidered(self, row: Row, answer: Answer) -> Answer:
+        """Take back a refusal if the queue was only just deleted."""
         if row.request is None:
             return answer
         # The queue's ID was cached before the delivery, so the queue was deleted in between.
         if answer.queue_is_deleted and queue_of(row.request) in self._queue_ids:
             self._expires_at = -math.inf
             return Answer(Status.WAITING)  # The next round creates the queue again.
-        if answer.code == "IDEMPOTENCY_CONFLICT":
-            task_id = self._same_call(principal, str(row.members["key"]), row.request)
-            return answer if task_id is None else Answer(Status.DONE, task_id)
         return answer
 
     def has_ended(self, task_id: str) -> bool:

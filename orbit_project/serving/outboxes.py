@@ -2,19 +2,13 @@
 
 Each database in `ORBIT_OUTBOXES` gets a loop that runs the relay of `tasks_app.contract.outbox`. In each *round*, the
 relay sends a batch of *rows* (entries and commands), and erases the sensitive arguments of ended tasks.
-
-After an idempotency conflict, the relay checks whether the key's task is the same call, which can be written as
-different requests, or *forms*. The payload has an `id` only if the call went through the outbox. The *level*, which is
-Django's priority translated to Orbit's, depends on the SDK's release, and on whether the sender knew the namespace's
-policy. `orbit_sdk.contrib.django.defining.submissions` makes the same check for the SDK's relay.
 """
 
-import json
 import logging
 import os
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -35,25 +29,19 @@ from tasks_app.contract.outbox.rows import Answer, Row, Sender, Status
 from tasks_app.contract.outbox.table import OutboxTable
 from tasks_app.contract.outbox.wakeups import BATCHING_SECONDS, Listener, socket_address
 from tasks_app.domain.audit import SYSTEM, Actor
-from tasks_app.domain.core.submission.outbox_requests import submission_of
-from tasks_app.domain.core.submission.submission import Accepted, accept_some
 from tasks_app.domain.tenants.credentials import Principal, operator_of
-from tasks_app.errors import IdempotencyConflict, InvalidArgument, NotFound
+from tasks_app.errors import NotFound
 from tasks_app.models import Namespace
 from tasks_app.observability import telemetry
-from tasks_app.rules.priority_levels import DJANGO_PRIORITIES, possible_levels
 from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.periodic import Loop
 from tasks_app.runtime.readiness import DatabaseHeld
-from tasks_app.wire.strict_json import parse_document
 
 _log = logging.getLogger("orbit_project.serving.outbox_commands")  # Operators may filter logs by this name.
 POLL_SECONDS: Final = 0.2
 # the column `destination` for the project's main `TASKS` alias, the only one that is sent
 _MAIN_DESTINATION: Final = ""
 _METRIC_LABELS: Final[dict[str, str]] = {Status.DONE: "sent", Status.LATER: "later", Status.UNANSWERED: "later"}
-
-_PAYLOAD_MEMBERS: Final = {"id", "args", "kwargs", "priority"}
 
 
 def loops(load: Load = UNLOADED) -> list[Loop]:
@@ -137,9 +125,6 @@ class _ThisServer(LocalOrbit):
     def _actor(self, principal: Principal) -> Actor:
         return SYSTEM
 
-    def _same_call(self, principal: Principal, key: str, request: str) -> str | None:
-        return same_call(principal, self._queue_ids, key, request)
-
     def _request(self, sender: Sender, rows: Sequence[Row]) -> list[Answer]:
         answers = super()._request(sender, rows)
         for row, answer in zip(rows, answers, strict=True):
@@ -212,52 +197,3 @@ class WakeUp(threading.Event):
         if self.is_set():
             self._listener.close()
         return self.is_set()
-
-
-def same_call(principal: Principal, queue_ids: dict[str, str], key: str, request: str) -> str | None:
-    """Return the ID of the task that has `key`, if it is the same call as `request`.
-
-    To compare them, this submits each form under `key`. Call it only after a conflict, because with an unused key it
-    would create a task.
-    """
-    for form in equivalent_forms(request) or [request]:
-        try:
-            submission = submission_of(principal, queue_ids, key, form)
-        except InvalidArgument:  # a priority that this namespace does not have
-            continue
-        (outcome,) = accept_some(principal, [submission])
-        if isinstance(outcome, Accepted):
-            return outcome.receipt.task_id
-        for detail in outcome.details:
-            # The call is the same, and only its options differ. A deploy can change those, so it counts as a match.
-            if "different_options" in detail:
-                return str(detail["task_id"])
-        if not isinstance(outcome, IdempotencyConflict | InvalidArgument):
-            raise outcome
-    return None
-
-
-def equivalent_forms(request: str) -> list[str]:
-    """Return the outbox requests that mean the same call as `request`. Empty if it is not a Django task."""
-    nodes = parse_document(request).members()
-    if not nodes["payload"].raw.startswith("{"):
-        return []
-    payload = {name: node.raw for name, node in nodes["payload"].members().items()}
-    is_call = payload.keys() - {"typed"} == _PAYLOAD_MEMBERS
-    if not is_call:
-        return []
-    priority = json.loads(payload["priority"])
-    if priority not in DJANGO_PRIORITIES:
-        return []
-    members = {name: node.raw for name, node in nodes.items()}
-    without_id = {name: raw for name, raw in payload.items() if name != "id"}
-    return [
-        _object({**members, "payload": _object(shape), "priority": str(level)})
-        for shape in (without_id, payload)
-        for level in possible_levels(priority)
-    ]
-
-
-def _object(members: Mapping[str, str]) -> str:
-    """Return a JSON object with these members, whose values are already JSON text."""
-    return "{" + ",".join(f"{json.dumps(name)}:{raw}" for name, raw in members.items()) + "}"

@@ -276,9 +276,9 @@ class _OrbitOfProject(LocalOrbit):
     def _on_accept(self, rows: Sequence[Row]) -> OnAccept:
         return self._table.marker(rows)
 
-    def _same_call(self, principal: Principal, key: str, request: str) -> str | None:
-        task_id: str | None = self._project.ask(delegation.FindSameCall(key, request), str | None)
-        return task_id
+    def with_aliases(self, request: str) -> str | None:
+        answer: str | None = self._project.ask(delegation.AddAliases(request), str | None)
+        return answer
 
     def _request(self, sender: Sender, rows: Sequence[Row]) -> list[Answer]:
         answers = super()._request(sender, rows)

@@ -199,6 +199,8 @@ class Delivery:
                 answers.append(
                     Answer(Status.UNANSWERED, code=submission.STOPPED_CODE, message=submission.STOPPED_MESSAGE)
                 )
+            elif task_id := _task_of_same_call(result.error):
+                answers.append(Answer(Status.DONE, task_id))
             elif isinstance(result.error, Unauthenticated):  # The call is not at fault, so it counts as not tried.
                 answers.append(Answer(Status.WAITING))
             elif call.canceled_by is not None and isinstance(result.error, PermissionDenied):
@@ -321,6 +323,11 @@ def _read_row(node: JsonNode) -> _Call | _Command:
     if kind.text not in _KINDS:
         raise InvalidArgument.field(kind.path, f"its value {rows.UNKNOWN_FIELD}")
     return read_message(node, _KINDS[kind.text])
+
+
+def _task_of_same_call(error: OrbitError) -> str | None:
+    """An entry does not say which options its caller has set, so all of them may differ, as after a deploy."""
+    return next((detail["task_id"] for detail in error.details if "different_options" in detail), None)
 
 
 def _answer_to(error: OrbitError) -> Answer:

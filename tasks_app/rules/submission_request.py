@@ -17,7 +17,7 @@ from typing import Annotated, Any, Final, NamedTuple
 from msgspec.structs import asdict, replace
 
 from tasks_app import limits
-from tasks_app.contract import idempotency_keys
+from tasks_app.contract.calls import Call, is_call
 from tasks_app.contract.declarations import (
     Fault,
     Message,
@@ -43,7 +43,7 @@ _KEY: Final = re.compile(rf"[!-~]{{1,{limits.REQUEST_HEADER_KEY_LENGTH_MAX}}}")
 _KEY_RULE: Final = f"must be 1 to {limits.REQUEST_HEADER_KEY_LENGTH_MAX} printable ASCII characters without spaces"
 _DIGEST_FORM: Final = b"orbit submit 1\n"  # must change if the canonical form changes
 # The members in which a repeated submission may differ from the first. The queue is compared by its ID.
-_NOT_COMPARED: Final = ("queue", "tags", "parent_fencing_token", "undo", "committed", "restore_token")
+_NOT_COMPARED: Final = ("queue", "tags", "parent_fencing_token", "undo", "committed", "restore_token", "aliases")
 _COMPARED: Final = tuple(name for name in TaskRequest.__struct_fields__ if name not in _NOT_COMPARED)
 
 
@@ -189,23 +189,23 @@ def digest(request: SubmitRequest, policy: Policy) -> bytes:
     return hashlib.sha256(_DIGEST_FORM + json.dumps(normalized, sort_keys=True).encode("ascii")).digest()
 
 
-def call_digest(request: SubmitRequest, policy: Policy) -> str | None:
-    """Hashes the call and each option separately, so that a conflict can name what differs.
-
-    It is None except for Django and App tasks.
-    """
+def call_of(request: SubmitRequest, policy: Policy) -> Call | None:
+    """Returns None except for Django and App tasks."""
     # Such a call is a JSON object with the member "kwargs". Testing the text first spares parsing most other payloads.
     if not request.payload.startswith("{") or '"kwargs"' not in request.payload:
         return None
     members = parse_document(request.payload).members()
-    if not idempotency_keys.is_call(members):
+    if not is_call(members):
         return None
-    payload = {name: canonical(node).decode() for name, node in members.items()}
-    return idempotency_keys.call_digest(_normalized(request, policy), payload)
+    return Call.of(_normalized(request, policy), {name: canonical(node).decode() for name, node in members.items()})
+
+
+def digest_of_payload(payload: str) -> bytes:
+    return hashlib.sha256(canonical(parse_document(payload))).digest()
 
 
 def _normalized(request: SubmitRequest, policy: Policy) -> dict[str, object]:
-    payload_digest = request.payload_digest or hashlib.sha256(canonical(parse_document(request.payload))).digest()
+    payload_digest = request.payload_digest or digest_of_payload(request.payload)
     retry, priority = request.retry, request.priority
     # An omitted priority equals 0 only under AGED and without a parent. Otherwise it is inherited from the queue, the
     # namespace or the parent.
@@ -226,7 +226,7 @@ def _normalized(request: SubmitRequest, policy: Policy) -> dict[str, object]:
         "resource_key": request.resource_key,
         "parent_task_id": request.parent_task_id,
     }
-    # The other members count only when they are set, so that the digests of earlier releases still match.
+    # The other members count only when they are set, so that stored digests still match.
     for name in _COMPARED:
         value = getattr(request, name)
         if value is not None and value is not False:

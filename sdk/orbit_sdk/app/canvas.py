@@ -11,7 +11,7 @@ A child task that names no fairness key gets the key of its parent. So if the ca
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any
 
@@ -21,9 +21,8 @@ from orbit_sdk.app.sending import check_before_sending, in_thread, send
 from orbit_sdk.app.start_times import with_start_time
 from orbit_sdk.app.tasks import AppTask, PriorityOf, Signature, default_priority
 from orbit_sdk.client.queue_names import look_up_queue
-from orbit_sdk.contract.idempotency_keys import OPTIONS
+from orbit_sdk.contract.calls import OPTIONS
 from orbit_sdk.contract.limits import PAYLOAD_BYTES_MAX
-from orbit_sdk.encoding.values import unmarked
 from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models.debounce import Debounce
@@ -154,14 +153,8 @@ class Flow:
             find=lambda key: sending.sent_call(first.app, key),
         )
         call = Outgoing(call_key, is_new, template, payload)
-
-        def legacy_forms(key: str, task: SubmitTask) -> list[SubmitTask]:
-            """Build what earlier releases sent, so that repeating their call under its key is no conflict."""
-            flow = unmarked(self.part(lambda part_task: part_task.priority, inherits_key=inherits_key))
-            return [replace(task, payload=shortened({"flow": flow}), priority=priority)]
-
         # A flow has no decorator whose options a deploy could change, so a repeat may differ in none.
-        definition = Definition(overridden=OPTIONS, other_forms=legacy_forms)
+        definition = Definition(overridden=OPTIONS)
         with masking_errors(flow_json, when=base.sensitive):
             handle = send(first.app, call, definition)
         handle._restore = self._restored_result

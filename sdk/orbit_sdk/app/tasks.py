@@ -15,7 +15,7 @@ from orbit_sdk.app.handles import TaskHandle
 from orbit_sdk.app.sending import check_before_sending, in_thread, send, send_many, send_schedule_change
 from orbit_sdk.app.start_times import with_start_time
 from orbit_sdk.encoding.typed_writing import stored
-from orbit_sdk.encoding.values import copied, marked, unmarked
+from orbit_sdk.encoding.values import copied, marked
 from orbit_sdk.encoding.wire import check_key, without_none
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models.tasks import SubmitTask
@@ -114,7 +114,7 @@ class AppTask[**P, R](TaskFunction, Schedulable):
             # defaults. Those that this call has set or turned off, `overridden`, must be the same.
             chosen = {"priority": priority, "queue": queue, **options}
             overridden = [*(name for name, value in chosen.items() if value is not None), *cleared_by(options)]
-            handle = send(self.app, call, Definition(self.options.aliases or (), overridden, _legacy_forms))
+            handle = send(self.app, call, Definition(self.options.aliases or (), overridden))
         handle._restore = self._restored_result  # It converts the result from JSON to the function's return type.
         return handle
 
@@ -132,7 +132,7 @@ class AppTask[**P, R](TaskFunction, Schedulable):
         """
         with masking_errors(calls, when=bool(self.options.sensitive)):
             outgoing = for_each_call(calls, partial(self._outgoing, self._builder()))
-            handles = send_many(self.app, outgoing, Definition(self.options.aliases or (), (), _legacy_forms))
+            handles = send_many(self.app, outgoing, Definition(self.options.aliases or ()))
         for handle in handles:
             handle._restore = self._restored_result
         return handles
@@ -228,11 +228,6 @@ class AppTask[**P, R](TaskFunction, Schedulable):
 
     def _default_priority(self, queue: str) -> int | None:
         return self.app.config.resolve_priority(call=None, task=self.priority, queue=queue)
-
-
-def _legacy_forms(key: str, task: SubmitTask) -> list[SubmitTask]:
-    """Return the call as earlier releases sent it, with unmarked Decimals, so that repeating it is no conflict."""
-    return [replace(task, payload=unmarked(task.payload))]
 
 
 # Returns the priority for a part's task: the one that the caller gave the whole flow, or else the task's default.

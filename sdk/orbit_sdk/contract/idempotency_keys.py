@@ -1,4 +1,4 @@
-"""Generates and recognizes idempotency keys, and compares two calls that use the same one.
+"""Generates and recognizes idempotency keys.
 
 A key's form tells the server how it can be repeated. A *direct* key, of a call that bypasses the outbox, is not used
 again. An *outbox* key is repeated only while its entry is pending. A *workflow* key is computed again in each attempt,
@@ -7,19 +7,14 @@ by which a search finds it.
 
 A child task's key, "child:ID:…", names its parent. A follow-up task's key, "failed:ID" or "settled:ID", names the task
 that it follows.
-
-A *digest* tells whether two uses of a key differ only in options, after the first task has been deleted. It is a hash
-of the call, followed by a short hash of each option. Digests are stored, so the form cannot change.
 """
 
 import hashlib
-import json
 import re
 import secrets
-from collections.abc import Collection, Mapping
 
 _DIRECT = "orbit-direct:"
-_OUTBOX = "django:orbit-outbox:"  # Every SDK release treats a key that begins with "django:" as generated.
+_OUTBOX = "django:orbit-outbox:"  # The SDK treats a key that begins with "django:" as generated.
 _WORKFLOW = "django:orbit-workflow:"
 _WORKFLOW_KEY = re.compile(rf"(?:(?P<label>[0-9a-f-]{{36}}):)?{_WORKFLOW}(?P<task_id>[0-9a-f]{{32}}):[0-9a-f]{{32}}")
 _CHILD_KEY = re.compile(r"child:(?P<task_id>[0-9a-f]{32}):.+")
@@ -28,16 +23,6 @@ _RANDOM = "[A-Za-z0-9_-]{22}"  # the form of `secrets.token_urlsafe(16)`
 
 FOLLOW_UP_PREFIXES = ("failed:", "settled:")
 _FOLLOW_UP_KEY = re.compile(f"(?:{'|'.join(FOLLOW_UP_PREFIXES)})([0-9a-f]{{32}})(?::[0-9]+)?")
-
-# The members of a submission that a task's definition can set.
-OPTIONS = (
-    "queue_id", "handler_version", "priority", "retry", "attempt_timeout_ms", "expires_in_ms", "resource_key",
-    "fairness_key", "debounce", "unique_key", "sensitive", "sequence_key",
-)  # fmt: skip
-_CALL = ("handler", "payload_version", "available_at", "delay_ms", "parent_task_id")
-_CALL_DIGITS, _OPTION_DIGITS = 32, 8
-
-_DERIVED = re.compile("args:[0-9a-f]{32}")
 
 
 def new_direct_key() -> str:
@@ -89,45 +74,3 @@ def cause_in(key: str) -> str | None:
     """Return the ID or reference of the task that a follow-up task with this key follows."""
     match = _FOLLOW_UP_KEY.fullmatch(key)
     return None if match is None else match[1]
-
-
-def is_call(payload_members: Collection[str]) -> bool:
-    """Whether the payload is that of a Django task or an App task."""
-    return set(payload_members) - {"id", "priority", "typed"} == {"args", "kwargs"}
-
-
-def call_digest(submission: Mapping[str, object], payload: Mapping[str, str]) -> str:
-    """Return the digest. `submission` must have its defaults, and `payload` the canonical text of each member."""
-    call = [submission.get(name) for name in _CALL] + [payload.get(name) for name in ("args", "kwargs", "typed")]
-    options = {name: submission.get(name) for name in OPTIONS}
-    # Django's own priority is compared, because it can be converted to different priorities of Orbit.
-    options["priority"] = payload.get("priority", options["priority"])
-    # `unique=True` *derives* a unique key from the arguments. Releases differ in how, so its value must not count.
-    if is_derived(options["unique_key"]):
-        options["unique_key"] = True
-    # The form of stored digests cannot gain a hash, so this last, optional one includes `sequence_on_failure`.
-    sequence_key = options.pop("sequence_key")
-    if sequence_key is not None:
-        options["sequence_key"] = [sequence_key, submission.get("sequence_on_failure") == "continue"]
-    return _hash(call, _CALL_DIGITS) + "".join(_hash(value, _OPTION_DIGITS) for value in options.values())
-
-
-def different_options(first: str | None, second: str | None) -> list[str] | None:
-    """Return the options that differ, or None unless both digests are of the same call."""
-    if first is None or second is None or first[:_CALL_DIGITS] != second[:_CALL_DIGITS]:
-        return None
-    different = []
-    for index, name in enumerate(OPTIONS):
-        start = _CALL_DIGITS + index * _OPTION_DIGITS
-        end = start + _OPTION_DIGITS
-        if first[start:end] != second[start:end]:
-            different.append(name)
-    return different
-
-
-def _hash(value: object, digits: int) -> str:
-    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:digits]
-
-
-def is_derived(unique_key: object) -> bool:
-    return isinstance(unique_key, str) and _DERIVED.fullmatch(unique_key) is not None

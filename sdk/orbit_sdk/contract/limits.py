@@ -74,6 +74,7 @@ STEP_OVERRUN_BYTES_MAX = 8 * KIB * KIB
 UNPAGED_STEPS_MAX, UNPAGED_STEP_RESULTS_BYTES_MAX = 1000, 512 * KIB
 STEP_ENTRY_BYTES = 64  # what a step adds to a frame, apart from its name and result
 
+ALIASES_MAX = 32  # of one submission
 TAGS_MAX = 10  # of one submission
 # Without a limit, tags could pile up along a chain of descendants.
 INHERITED_TAGS_MAX = 40

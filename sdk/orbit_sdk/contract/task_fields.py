@@ -195,6 +195,11 @@ class TaskRequest(StoredOptions):
     committed: Annotated[
         bool, doc("Whether the parent's work that made this child has committed. Its attempt may then have ended.")
     ] = False
+    aliases: Annotated[
+        tuple[Name, ...],
+        at_most(limits.ALIASES_MAX),
+        doc("The handler's former names. If the key was used with one of them, the conflict says `same_call`."),
+    ] = ()
     restore_token: Annotated[
         Omittable[str],
         matching("[1-9][0-9]{15}", "must be the 16-digit fencing token of a task that runs after a restore"),

@@ -29,7 +29,7 @@ def marked(value: Any) -> Any:
 
 
 def unmarked(value: Any) -> Any:
-    """Undo `marked`. Earlier releases sent plain Decimals, which a repeat with the same idempotency key must match."""
+    """Undo `marked`."""
     return _with_decimals(value, Decimal, DEPTH_MAX)
 
 

@@ -99,6 +99,8 @@ class SubmitTask[R = Any]:
     `tags` are up to ten names by which you can find or cancel the task. A single string is one tag. Children and
     replays inherit them. They are not hidden on a sensitive task.
 
+    `aliases` are the handler's former names. They only affect the details of an idempotency conflict.
+
     Orbit hides a `sensitive` payload, and erases it once the task can no longer run or be replayed.
 
     `parent_task_id` and `parent_fencing_token` identify the parent task and its attempt; `ctx.publish()` sets them.
@@ -133,6 +135,7 @@ class SubmitTask[R = Any]:
     sequence_on_failure: SequenceOnFailure | None = None
     undo: bool = False
     committed: bool = False
+    aliases: tuple[str, ...] = ()
 
     def members(self, *, place: str = "task") -> dict[str, Any]:
         """Return the fields that were given, as JSON. Raises InvalidRequest, whose field name starts with `place`."""
@@ -156,6 +159,7 @@ class SubmitTask[R = Any]:
             "tags": tags,
             "undo": self.undo or None,
             "committed": self.committed or None,
+            "aliases": self.aliases or None,
         }
         if self.restore_token is None and self.parent_task_id is None:  # A child gets its parent's token from Orbit.
             json_fields["restore_token"] = attempt_scope.current().restore_token

@@ -1,7 +1,7 @@
 """Builds and submits the calls of Django tasks, App tasks and flows, singly or in batches.
 
-A call that is repeated with its idempotency key gets the earlier task if nothing that its caller chose differs. An
-earlier release may have encoded the call in another *form*, or a deploy may have changed the task's definition.
+A call that is repeated with its idempotency key gets the earlier task if nothing that its caller chose differs. A
+deploy may have changed the task's definition in between.
 """
 
 import time
@@ -11,11 +11,12 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from orbit_sdk.client.repeating import FIRST_DELAY_SECONDS, LONGEST_DELAY_SECONDS, jittered
-from orbit_sdk.contract.idempotency_keys import OPTIONS, is_call, new_direct_key, new_outbox_key
-from orbit_sdk.contract.limits import BATCH_BODY_BYTES_MAX, BATCH_ITEMS_MAX, PAYLOAD_BYTES_MAX
+from orbit_sdk.contract.calls import OPTIONS
+from orbit_sdk.contract.idempotency_keys import new_direct_key, new_outbox_key
+from orbit_sdk.contract.limits import ALIASES_MAX, BATCH_BODY_BYTES_MAX, BATCH_ITEMS_MAX, PAYLOAD_BYTES_MAX
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode
 from orbit_sdk.encoding.typed_json import read
-from orbit_sdk.errors import Exhausted, IdempotencyConflict, InvalidArgument, InvalidRequest, OrbitError
+from orbit_sdk.errors import Exhausted, IdempotencyConflict, InvalidRequest, OrbitError
 from orbit_sdk.models import attempt_scope, workflow_calls
 from orbit_sdk.models.tasks import Accepted, Receipt, SubmitTask
 from orbit_sdk.tasks.options import MEMBER_BY_OPTION, TaskOptions
@@ -160,12 +161,12 @@ def _refuse_in_atomic_work(calls: Sequence[Outgoing]) -> None:
 
 def _submit(client: OrbitClient, item: BatchItem, definition: Definition, seconds: float) -> Accepted:
     try:
-        return client.submit_task_until_known(item.key, item.task, deadline=seconds)
-    except IdempotencyConflict:
-        earlier = find_earlier_call(client, item.key, item.task, definition, deadline=seconds)
-        if earlier is None:
+        return client.submit_task_until_known(item.key, with_aliases(item.task, definition.aliases), deadline=seconds)
+    except IdempotencyConflict as conflict:
+        different = conflict.detail("different_options")  # Only the same call has this detail.
+        if different is None or not definition.explains(different):
             raise
-        return earlier
+        return earlier_task(conflict)
 
 
 def for_each_call[T](calls: Calls, prepare: Callable[[Sequence[Any], Mapping[str, Any]], T]) -> list[T]:
@@ -282,12 +283,11 @@ def _submit_with_backoff(submit_one: Callable[[BatchItem], Accepted], item: Batc
 class Definition(NamedTuple):
     """The facts needed to recognize a repeated call after its task's definition has changed.
 
-    `overridden` names the options that the call has set itself. `other_forms` returns the call's earlier forms.
+    `overridden` names the options that the call has set itself.
     """
 
     aliases: Sequence[str] = ()
     overridden: Collection[str] = ()
-    other_forms: Callable[[str, SubmitTask], Sequence[SubmitTask]] = lambda key, task: ()
 
     def explains(self, different: Iterable[str]) -> bool:
         """Whether each of these differing members of a submission comes from the decorator, and not from the call.
@@ -299,34 +299,12 @@ class Definition(NamedTuple):
         return all(_MEMBERS.get(name, name) in set_by_definition for name in different)
 
 
-def find_earlier_call(
-    client: OrbitClient, key: str, task: SubmitTask, definition: Definition, *, deadline: float
-) -> Accepted | None:
-    """After a conflict, return the task that has `key` if it is the same call.
-
-    The key is taken, so submitting the call in each form and under each name creates no task.
-    """
-    candidates = list(definition.other_forms(key, task))
-    # `is_call` recognizes a Django task or an App task, whose definition can change. Its current name is tried again
-    # too, because the conflict then lists the options that differ.
-    if isinstance(task.payload, dict) and is_call(task.payload):
-        candidates += [replace(task, handler=name) for name in (task.handler, *definition.aliases)]
-    redefined = None
-    for candidate in candidates:
-        try:
-            return client.submit_task_until_known(key, candidate, deadline=deadline)
-        except InvalidArgument:  # This form has a priority that the namespace lacks.
-            continue
-        except IdempotencyConflict as conflict:
-            redefined = redefined or _redefined_task(conflict, definition)
-    return redefined
+def with_aliases(task: SubmitTask, aliases: Sequence[str]) -> SubmitTask:
+    return replace(task, aliases=tuple(aliases[:ALIASES_MAX])) if aliases else task
 
 
-def _redefined_task(conflict: IdempotencyConflict, definition: Definition) -> Accepted | None:
-    # Orbit lists the options that differ only if the rest of the call, such as name and arguments, is the same.
-    different = conflict.detail("different_options")
-    if different is None or not definition.explains(different):
-        return None
+def earlier_task(conflict: IdempotencyConflict) -> Accepted:
+    """Return the receipt in a conflict that says `same_call`."""
     members = {member: conflict.detail(member) for member in ("task_id", "queue_id", "created_at")}
     # Every task has revision 1 when it is accepted.
     receipt = read(Receipt, {**members, "revision": "1", "deduplicated": True}, "details")

@@ -39,6 +39,7 @@ TASK_MEMBERS_UNKNOWN: Final = (
     "parent_fencing_token",
     "undo",
     "committed",
+    "aliases",
     "restore_token",
     "sensitive",
 )

@@ -30,7 +30,6 @@ from tasks_app.models import Operation, Task
 from tasks_app.rules import submission_request
 from tasks_app.rules.submission_request import SubmitRequest
 from tasks_app.states import EventType, TaskState
-from tasks_app.wire.strict_json import canonical, parse_document
 
 
 class NewChild(NamedTuple):
@@ -161,8 +160,4 @@ def _is_same_call(principal: Principal, record: duplicates.Record, submission: S
     as_original = replace(request, parent_task_id=original_id)
     if submission_request.digest(as_original, principal.policy) == bytes(record.digest):
         return True
-    same_handler = Task.objects.filter(
-        pk=record.task_id, handler__handler=request.handler, handler__handler_version=request.handler_version
-    )
-    payload = same_handler.values_list("payload", flat=True).first()
-    return payload is not None and canonical(parse_document(payload)) == canonical(parse_document(request.payload))
+    return duplicates.judge(record, submission, principal.policy).is_same_call

@@ -151,9 +151,16 @@ def test_a_batch_that_was_accepted_with_an_unmarked_decimal_can_be_sent_again() 
     publisher = ChildPublisher(orbit.credentials, client=orbit)
     charge = App().task(name="charge")(lambda amount: None)
 
-    def publish(payload: Any) -> list[str]:
-        return publisher.publish_all([BatchItem("child", SubmitTask("default", "charge", payload))])
+    worker = Worker.from_credentials(orbit.credentials, queues=["default"])
+    published = []
 
-    accepted = publish({"args": [Decimal("19.99")], "kwargs": {}})
+    @worker.handler("parent")
+    def parent(ctx: Context, payload: Any) -> None:
+        for arguments in ({"args": [Decimal("19.99")], "kwargs": {}}, charge.payload([Decimal("19.99")], None)):
+            published.append(publisher.publish_all([BatchItem("child", ctx.child("charge", arguments))]))
 
-    assert publish(charge.payload([Decimal("19.99")], None)) == accepted
+    orbit.submit_task("parent", SubmitTask("default", "parent", None))
+    orbit.run_pending(worker)
+
+    first, second = published
+    assert first == second

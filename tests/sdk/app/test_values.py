@@ -8,7 +8,7 @@ from uuid import uuid4
 
 import pytest
 
-from orbit_sdk import App, Config, Context, IdempotencyConflict, InvalidRequest, SubmitTask, chain, group
+from orbit_sdk import App, Config, Context, InvalidRequest, chain, group
 from orbit_sdk.testing import InMemoryOrbit
 
 
@@ -72,15 +72,6 @@ def test_values_that_json_cannot_hold_are_refused_at_the_call(app: App, orbit: I
             chain(echo.s(value)).delay()
 
     assert not list(orbit.list_tasks())
-
-
-def test_a_key_that_was_sent_with_an_unmarked_decimal_is_the_same_task(app: App, orbit: InMemoryOrbit) -> None:
-    echo = app.task(name="echo")(lambda value: value)
-    earlier = orbit.submit_task("k", SubmitTask("default", "echo", {"args": [Decimal("1.5")], "kwargs": {}}))
-
-    assert echo.apply_async([Decimal("1.5")], key="k").task_id == earlier.task_id
-    with pytest.raises(IdempotencyConflict):
-        echo.apply_async([Decimal("2.5")], key="k")
 
 
 def test_the_numbers_of_a_signal_are_numbers_in_memory(app: App, orbit: InMemoryOrbit) -> None:

@@ -32,7 +32,7 @@ WRITERS = {
     "one": lambda: batches.add_new(new_outbox_key(), TASK),
     "with a key": lambda: outbox.add("key", TASK).created_at,
     "with a tag": lambda: batches.add_new(new_outbox_key(), SubmitTask("main", "h", None, tags=["a"])),
-    "many": lambda: batches.add_many([batches.new_entry(key, TASK) for key in "ab"], lambda index: []).created_at,
+    "many": lambda: batches.add_many([batches.new_entry(key, TASK) for key in "ab"]).created_at,
 }
 
 

@@ -98,7 +98,7 @@ def write_backlog(*, fairness_keys: int) -> None:
     tasks = [SubmitTask("work", "h", None, fairness_key=f"f{number}") for number in range(fairness_keys)]
     forms = [(outbox.encode_request(task), 0, keys_of(task)) for task in tasks]
     entries = [batches.NewEntry(f"k{n}", True, *forms[n * len(forms) // BACKLOG]) for n in range(BACKLOG)]
-    batches.add_many(entries, lambda index: [])
+    batches.add_many(entries)
 
 
 def write_idle_entries(**columns: Any) -> None:

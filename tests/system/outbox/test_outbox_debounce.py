@@ -62,7 +62,7 @@ def reindex(key: str, version: int, *, max_wait: float | None = None, **options:
 
 def enqueue(*tasks: SubmitTask, has_given_keys: bool = False) -> None:
     entries = [batches.new_entry(new_outbox_key(), task)._replace(is_new=not has_given_keys) for task in tasks]
-    batches.add_many(entries, lambda index: [])
+    batches.add_many(entries)
 
 
 def backlog(count: int, priority: int = 0) -> None:

@@ -118,7 +118,7 @@ def flood(customer: str | None, count: int, *, payload: str = "", priority: int 
     task = SubmitTask("work", "h", payload, fairness_key=customer, priority=priority)
     entry = outbox_batches.NewEntry("", True, outbox.encode_request(task), priority or 0, keys_of(task))
     first = OutboxEntry.objects.count()
-    outbox_batches.add_many([entry._replace(key=f"{customer}/{first + n}") for n in range(count)], lambda index: [])
+    outbox_batches.add_many([entry._replace(key=f"{customer}/{first + n}") for n in range(count)])
 
 
 def entry(key: str) -> OutboxEntry:
@@ -299,7 +299,7 @@ def test_a_call_after_a_restore_wins_although_its_position_is_lower(relays: Rela
 def test_the_last_of_many_calls_with_given_keys_wins(relays: Relays) -> None:
     tasks = [SubmitTask("work", "h", str(n), debounce=Debounce("doc", 3600)) for n in range(20)]
     rows = [outbox_batches.NewEntry(t.payload, False, outbox.encode_request(t), 0, keys_of(t)) for t in tasks]
-    outbox_batches.add_many(rows, lambda index: [])
+    outbox_batches.add_many(rows)
 
     relays.send()
 

@@ -40,7 +40,7 @@ def task_of(key: str) -> str:
 def flood(queue: str, count: int, *, keys: int = 0) -> None:
     tasks = [SubmitTask(queue, "h", None, fairness_key=str(n % keys) if keys else None) for n in range(count)]
     entries = [batches.NewEntry(new_outbox_key(), True, outbox.encode_request(one), 0, keys_of(one)) for one in tasks]
-    batches.add_many(entries, lambda index: [])
+    batches.add_many(entries)
 
 
 @pytest.mark.parametrize("old_entry", ["sent", "looks unsent", "pruned", "of an earlier release"])

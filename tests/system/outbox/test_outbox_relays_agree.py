@@ -12,10 +12,8 @@ from django.utils import timezone
 from orbit_project.config.database_urls import parse_database_url
 from orbit_project.config.setting_values import OutboxConfig
 from orbit_project.serving import outboxes as node_relay
-from orbit_project.serving import outboxes as outbox_forms
 from orbit_project.serving import outboxes as outbox_wakeups
 from orbit_sdk import SubmitTask
-from orbit_sdk.contrib.django.defining import submissions
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox import wakeups
@@ -98,11 +96,6 @@ def test_a_repeated_call_is_accepted_with_other_options_after_its_task_was_delet
     send()
 
     assert OutboxEntry.objects.values_list("state", "task_id").get() == ("SENT", first_task_id)
-
-
-def test_both_try_the_same_levels_for_every_django_priority() -> None:
-    for priority in range(-100, 101):
-        assert set(outbox_forms.possible_levels(priority)) == set(submissions.possible_levels(priority)), priority
 
 
 @pytest.mark.parametrize(

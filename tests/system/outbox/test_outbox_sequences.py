@@ -33,7 +33,7 @@ def make_due() -> None:
 def test_priorities_fairness_keys_and_given_keys_change_no_order(send: SendBatch, were_refused: bool) -> None:
     tasks = [SubmitTask("work", "h", n, sequence_key="s", fairness_key=str(n // 70)) for n in range(80)]
     rows = [batches.NewEntry(str(n), False, outbox.encode_request(t), n % 9, keys_of(t)) for n, t in enumerate(tasks)]
-    batches.add_many(rows, lambda index: [])
+    batches.add_many(rows)
     if were_refused:  # as by a relay of an earlier release
         OutboxEntry.objects.update(state="REFUSED", error_code="INVALID_ARGUMENT")
         outbox.retry_all(OutboxEntry.objects.all())

@@ -42,7 +42,7 @@ def fill_outbox(queue: str) -> list[str | None]:
         batches.add_new(new_outbox_key(), task)
     with new_trace() as in_bulk:
         entry = batches.NewEntry(new_outbox_key(), True, outbox.encode_request(task), 0)
-        batches.add_many([entry], lambda index: [])
+        batches.add_many([entry])
     damaged = outbox.add(new_outbox_key(), task)
     OutboxEntry.objects.filter(pk=damaged.pk).update(traceparent="not,a\ntrace")
     return [with_key, None, without_key, in_bulk, None]

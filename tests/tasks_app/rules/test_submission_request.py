@@ -12,7 +12,7 @@ from tasks_app.instants import parse_rfc3339
 from tasks_app.rules.retries import NEVER, RetryPolicy
 from tasks_app.rules.submission_request import (
     SubmitRequest,
-    call_digest,
+    call_of,
     check_idempotency_key,
     digest,
     read_batch,
@@ -63,7 +63,14 @@ def test_a_minimal_task_has_the_defaults_of_the_contract():
     request = request_of()
     assert {name: getattr(request, name) for name in TASK} == TASK | {"payload": json.dumps(TASK["payload"])}
     defaults = {name: value for name in OPTIONAL if (value := getattr(request, name)) is not None}
-    assert defaults == {"retry": NEVER, "tags": (), "sensitive": False, "undo": False, "committed": False}
+    assert defaults == {
+        "retry": NEVER,
+        "tags": (),
+        "sensitive": False,
+        "undo": False,
+        "committed": False,
+        "aliases": (),
+    }
     assert semantic_fault(request, Policy.AGED) is None
     assert time_fault(request, NOW) is None
 
@@ -326,7 +333,7 @@ def test_the_digest_of_the_normal_form_stays_what_it_was_for_90_days_of_records(
 def test_digests_that_earlier_releases_stored_still_match(members: dict[str, object], stored: str, stored_call: str):
     request = request_of(payload={"args": [1], "kwargs": {"b": 1.5, "a": "é"}}, **members)
     assert digest(request, Policy.AGED).hex() == stored
-    assert call_digest(request, Policy.AGED).endswith(stored_call)
+    assert call_of(request, Policy.AGED).digest().endswith(stored_call)
 
 
 @pytest.mark.parametrize("policy", list(Policy))

@@ -43,10 +43,9 @@ class Refresh(Struct, tag=True):
     has_sent: bool
 
 
-class FindSameCall(Struct, tag=True):
-    """After an idempotency conflict, asks for the key's task if that is the same call, as under a former name."""
+class AddAliases(Struct, tag=True):
+    """Is answered by `Orbit.with_aliases`."""
 
-    key: str
     request: str
 
 
@@ -61,7 +60,7 @@ class Failure(Struct, tag=True):
     text: str
 
 
-Question = Check | Refresh | FindSameCall | Log | Failure
+Question = Check | Refresh | AddAliases | Log | Failure
 
 
 def line_of(message: object) -> bytes:

@@ -10,6 +10,10 @@ import json
 from datetime import datetime
 from typing import Any, NamedTuple
 
+from msgspec import Raw
+from msgspec.json import decode, encode
+
+from ..calls import DJANGO_PRIORITIES, is_call
 from ..limits import seconds_to_next_check
 from . import old_rows
 from .orbit import Orbit
@@ -85,19 +89,41 @@ def erased(request: str) -> str:
     members = _sensitive_members(request)
     if members is None or ERASED in members:
         return request
-    digest = hashlib.sha256(ascii(members["payload"]).encode()).hexdigest()
-    # `_sensitive_members` has kept each number as bytes, which `default` turns back into a number.
+    digest = _digest(members["payload"])
+    # `_parsed` has kept each number as bytes, which `default` turns back into a number.
     return json.dumps({**members, "payload": None, ERASED: digest}, default=json.loads, separators=(",", ":"))
 
 
+def restored_payload(digest: object, payload: str) -> str | None:
+    """Return the erased payload that has this digest, if it is `payload` or differs only in Django's priority."""
+    members = _parsed(payload)
+    if _digest(members) == digest:
+        return payload
+    if not (isinstance(members, dict) and is_call(members) and "priority" in members):
+        return None
+    for priority in DJANGO_PRIORITIES:
+        if _digest({**members, "priority": str(priority).encode()}) == digest:
+            raw = decode(payload, type=dict[str, Raw])
+            return encode({**raw, "priority": priority}).decode()
+    return None
+
+
+def _digest(payload: object) -> str:
+    return hashlib.sha256(ascii(payload).encode()).hexdigest()
+
+
+def _parsed(text: str) -> Any:
+    """For a stable digest, objects are sorted, and numbers are kept as bytes."""
+    return json.loads(
+        text, parse_int=str.encode, parse_float=str.encode, object_pairs_hook=lambda pairs: dict(sorted(pairs))
+    )
+
+
 def _sensitive_members(request: str) -> dict[str, Any] | None:
-    """Parse a sensitive request. For a stable digest, objects are sorted, and numbers are kept as bytes."""
     if '"sensitive"' not in request:
         return None
     try:
-        members = json.loads(
-            request, parse_int=str.encode, parse_float=str.encode, object_pairs_hook=lambda pairs: dict(sorted(pairs))
-        )
+        members = _parsed(request)
     except ValueError:  # The relay refuses a damaged entry itself.
         return None
     return members if isinstance(members, dict) and members.get("sensitive") is True else None

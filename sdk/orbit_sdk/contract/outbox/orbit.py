@@ -21,7 +21,7 @@ class Orbit(ABC):
         Once a row must be tried again, the later ones are not sent, because they could overtake it.
         """
         try:
-            return self._request(sender, rows) if rows else []
+            return self._answers(sender, rows) if rows else []
         except Unsendable as error:
             if len(rows) == 1:
                 return [error.answer]
@@ -30,6 +30,19 @@ class Orbit(ABC):
             may_overtake = bool(answers) and not answers[-1].is_final
             answers += [Answer(Status.WAITING)] if may_overtake else self.deliver(sender, [row])
         return answers
+
+    def _answers(self, sender: Sender, rows: Sequence[Row]) -> list[Answer]:
+        answers = self._request(sender, rows)
+        for index, row in enumerate(rows):
+            if row.request is not None and answers[index].code == "IDEMPOTENCY_CONFLICT":
+                request = self.with_aliases(row.request)
+                if request is not None:
+                    (answers[index],) = self._request(sender, [row._replace(request=request)])
+        return answers
+
+    def with_aliases(self, request: str) -> str | None:
+        """Return the request with the former names of its task, or None if none are known. Entries do not have them."""
+        return None
 
     def backoff_seconds(self, answer: Answer, attempts: int) -> float | None:
         """Return how long a row waits after failing. It is None in an outage, because another relay may succeed."""

@@ -95,6 +95,9 @@ class OutboxRows:
             return self._call(row, position) if row["kind"] == "CALL" else self._change_schedule(row, position)
         except Refused as refusal:
             error = refusal.error
+            for detail in error.get("details", ()):
+                if "different_options" in detail:  # It is the same call, whose options a deploy may have changed.
+                    return Answer(Status.DONE, detail["task_id"])
             answer = Answer.of_error(error["code"], error["message"], error.get("retry_after_ms"))
             return answer._replace(queue_is_deleted=any("deleted" in detail for detail in error.get("details", ())))
 

@@ -8,12 +8,12 @@ from contextlib import suppress
 from typing import Any
 
 from orbit_sdk.contract import gathers
+from orbit_sdk.contract.calls import compare
 from orbit_sdk.contract.limits import CALLS_PREFIX
-from orbit_sdk.encoding.jsoncodec import canonical
 from orbit_sdk.models.tasks import Receipt
 from orbit_sdk.states import TaskState
 from orbit_sdk.testing.simulation.rows import TaskRow, as_json
-from orbit_sdk.testing.simulation.submissions import Refused
+from orbit_sdk.testing.simulation.submissions import Refused, call_of_task
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER
 from orbit_sdk.worker.workflows import step_codec
 
@@ -79,8 +79,8 @@ def _has_never_started(child: TaskRow) -> bool:
 
 def receipt_for_repeat(child: TaskRow, document: Mapping[str, Any]) -> dict[str, Any]:
     """Return the receipt of an inherited child that a replay submits again. The call must be the same."""
-    compared = ["handler", "handler_version"] if child.erased_at else ["handler", "handler_version", "payload"]
-    if any(canonical(child.document[name]) != canonical(document[name]) for name in compared):
+    different = compare(call_of_task(child.document), call_of_task(document), document.get("aliases", ())).identity
+    if set(different) - ({"payload"} if child.erased_at else set()):
         message = "the key was used with different content by the task that the parent replays"
         raise Refused("IDEMPOTENCY_CONFLICT", message, field="idempotency_key", task_id=child.task_id)
     return {**as_json(child, Receipt), "revision": "1", "deduplicated": True}

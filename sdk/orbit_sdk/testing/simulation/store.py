@@ -16,7 +16,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from orbit_sdk.contract import celery_calls, limits
-from orbit_sdk.contract.idempotency_keys import different_options, is_workflow_key
+from orbit_sdk.contract.idempotency_keys import is_workflow_key
 from orbit_sdk.contract.limits import EndingKind
 from orbit_sdk.contract.outbox.rows import Position
 from orbit_sdk.encoding.jsoncodec import Numbers, canonical, decode
@@ -31,11 +31,11 @@ from orbit_sdk.testing.simulation.ordering import check_ancestors, halts, heads,
 from orbit_sdk.testing.simulation.rows import QueueRow, TaskRow, as_json, erase_unneeded
 from orbit_sdk.testing.simulation.submissions import (
     Refused,
-    call_digest_of,
     debounce_group_of,
     digest_of,
     hold_for_successor,
     invalid,
+    judge,
     new_task,
     read_submission,
     resubmission_of,
@@ -83,7 +83,7 @@ class Store:
         self.in_question: set[str] = set()  # the IDs of the tasks whose atomic work an inquiry is checking
         # The idempotency records. By operation and key: the request's digest, and its receipt.
         self.records: dict[tuple[str, str], tuple[bytes, dict[str, Any]]] = {}
-        self._call_digests: dict[tuple[str, str], str | None] = {}  # to name the options that differ
+        self._submissions: dict[tuple[str, str], dict[str, Any]] = {}  # the first under each key, for a conflict
         self.events: list[dict[str, Any]] = []
         # Each function says whether it cancels a new task, given its idempotency key and when it was enqueued.
         self.standing_cancels: list[Callable[[TaskRow, str, datetime], bool]] = []
@@ -180,14 +180,13 @@ class Store:
         """
         queue = self.queue(document["queue_id"])
         submission = read_submission(document, self.policy)
-        call_digest = call_digest_of(submission) if operation == "task.submit" else None
         if (operation, key) in self.records:
             digest, receipt = self.records[operation, key]
             # When a workflow repeats a call, the key alone says which call it is, so its content may differ.
             if digest != digest_of(submission) and not is_workflow_key(key):
-                raise _conflict(receipt, different_options(self._call_digests[operation, key], call_digest))
+                raise _conflict(receipt, self._judge(operation, key, submission))
             return {**receipt, "deduplicated": True}
-        self._call_digests[operation, key] = call_digest
+        self._submissions[operation, key] = submission
         self.require_not_deleted(queue.queue_id)
         parent = self._parent(document)
         # A replayed parent reuses the children of the task that it repeats.
@@ -245,6 +244,12 @@ class Store:
         self._note_latest_call(task)
         self.records[operation, key] = digest_of(submission), receipt
         return receipt
+
+    def _judge(self, operation: str, key: str, repeat: dict[str, Any]) -> dict[str, Any]:
+        task = self.tasks.get(self.records[operation, key][1]["task_id"])
+        # A server keeps no digest of a child's call, and so needs its payload.
+        is_unknown = "parent_task_id" in repeat and (task is None or task.erased_at is not None)
+        return {} if operation != "task.submit" or is_unknown else judge(self._submissions[operation, key], repeat)
 
     def _note_latest_call(self, task: TaskRow) -> None:
         group = debounce_group_of(task.document)
@@ -657,8 +662,8 @@ def _check_replayable(source: TaskRow) -> None:
         raise Refused("FAILED_PRECONDITION", "the task's sensitive payload was erased", field="task_id")
 
 
-def _conflict(receipt: dict[str, Any], options: list[str] | None) -> Refused:
+def _conflict(receipt: dict[str, Any], verdict: dict[str, Any]) -> Refused:
     details = {"task_id": receipt["task_id"]}
-    if options is not None:
-        details.update(queue_id=receipt["queue_id"], created_at=receipt["created_at"], different_options=options)
+    if verdict:
+        details.update(verdict, queue_id=receipt["queue_id"], created_at=receipt["created_at"])
     return Refused("IDEMPOTENCY_CONFLICT", _KEY_REUSED, field="Idempotency-Key", **details)

@@ -9,13 +9,13 @@ from typing import Any
 from msgspec.structs import asdict
 
 from orbit_sdk.contract import limits
+from orbit_sdk.contract.calls import Call, compare, is_call, is_derived
 from orbit_sdk.contract.declarations import between, value_faults
 from orbit_sdk.contract.decoding import Malformed, decode
-from orbit_sdk.contract.idempotency_keys import call_digest, is_call, is_derived
 from orbit_sdk.contract.limits import tags_of_child
 from orbit_sdk.contract.outbox.rows import followed_wait_ms, remaining_wait_ms
 from orbit_sdk.contract.task_fields import CONTINUE, Retry, TaskRequest
-from orbit_sdk.encoding.jsoncodec import Literal, canonical, encode
+from orbit_sdk.encoding.jsoncodec import Literal, canonical, encode, encode_text
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.encoding.text_forms import parse_instant
 from orbit_sdk.encoding.wire import without_none
@@ -84,25 +84,37 @@ def check_name(text: object, field: str) -> None:
 
 def digest_of(submission: dict[str, Any]) -> bytes:
     """Return what is compared to tell a repeat of an idempotency key from a conflict."""
-    # `unique=True` derives a unique key from the arguments. Releases differ in how, so its value is not compared.
     if is_derived(submission.get("unique_key")):
         submission = {**submission, "unique_key": True}
     available_at = str(submission["available_at"])
     # The server allows a repeat to differ in these members.
-    ignored = dict.fromkeys(("parent_fencing_token", "restore_token", "tags", "undo", "committed"))
+    ignored = dict.fromkeys(("parent_fencing_token", "restore_token", "tags", "undo", "committed", "aliases"))
     return canonical({**submission, "available_at": available_at, **ignored})
 
 
-def call_digest_of(submission: dict[str, Any]) -> str | None:
-    """Return a digest with a part for each option. It serves only to name the differing options in a conflict's error.
+def judge(first: dict[str, Any], repeat: dict[str, Any]) -> dict[str, Any]:
+    """Return what the details of a conflict between these submissions say about their calls."""
+    aliases = repeat.get("aliases", ())
+    if "parent_task_id" in repeat:
+        return {} if compare(call_of_task(first), call_of_task(repeat), aliases).identity else {"same_call": True}
+    calls = [_call_of(submission) for submission in (first, repeat) if _has_call(submission)]
+    if len(calls) < 2:
+        return {}
+    different = compare(calls[0], calls[1], aliases)
+    return {} if different.identity else {"same_call": True, "different_options": different.options}
 
-    Only a call of a Django task or an App task has one, unless it is a child.
-    """
-    payload = submission["payload"]
-    if not isinstance(payload, dict) or not is_call(payload) or "parent_task_id" in submission:
-        return None
-    members = {name: canonical(value).decode() for name, value in payload.items()}
-    return call_digest({**submission, "available_at": str(submission["available_at"])}, members)
+
+def call_of_task(document: Mapping[str, Any]) -> Call:
+    names = document["handler"], document["handler_version"], document["payload_version"]
+    return Call.of_task(*names, encode_text(document["payload"]))
+
+
+def _has_call(submission: dict[str, Any]) -> bool:
+    return isinstance(submission["payload"], dict) and is_call(submission["payload"])
+
+
+def _call_of(submission: dict[str, Any]) -> Call:
+    return Call.of(submission, {name: canonical(value).decode() for name, value in submission["payload"].items()})
 
 
 def integers(
@@ -212,7 +224,7 @@ def _due_at(submission: dict[str, Any], began_at: datetime, debounce_started_at:
 
 def resubmission_of(source: TaskRow) -> dict[str, Any]:
     of_children = ("parent_task_id", "parent_fencing_token", "undo", "committed")
-    left_out = {"available_at", "delay_ms", "debounce", "tags", *of_children}
+    left_out = {"available_at", "delay_ms", "debounce", "tags", "aliases", *of_children}
     # The replay gets no deadline if an operator's RETRY has removed the original's.
     if source.deadline_at is None:
         left_out.add("expires_in_ms")

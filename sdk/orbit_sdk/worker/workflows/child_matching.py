@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from itertools import islice, product
 from typing import Any, Self
 
-from orbit_sdk.contract.idempotency_keys import is_call
+from orbit_sdk.contract.calls import is_call
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
 from orbit_sdk.encoding.values import unmarked
 from orbit_sdk.models.tasks import SubmitTask, Task

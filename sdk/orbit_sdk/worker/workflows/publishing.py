@@ -30,8 +30,9 @@ from orbit_sdk.errors import (
 from orbit_sdk.models.batches import BatchItem, BatchItemResult
 from orbit_sdk.models.tasks import Accepted, Receipt, SubmitTask, Task, TaskSummary
 from orbit_sdk.states import Policy
+from orbit_sdk.tasks.calls import earlier_task, with_aliases
 from orbit_sdk.worker.workflows import full_errors
-from orbit_sdk.worker.workflows.child_matching import Aliases, call_of
+from orbit_sdk.worker.workflows.child_matching import Aliases
 from orbit_sdk.worker.workflows.step_codec import ChildOutcome as ChildOutcome
 lazy from orbit_sdk.client.blocking import OrbitClient
 
@@ -97,14 +98,13 @@ class ChildPublisher:
 
     def publish(self, key: str, task: SubmitTask) -> Accepted:
         """Submit a child. Raises IdempotencyConflict if the key has one with another task or other arguments."""
+        child = with_aliases(task, self.aliases.get(task.handler, ()))
         try:
-            return _retry_until_known(lambda: self.client.submit_task(key, task))
+            return _retry_until_known(lambda: self.client.submit_task(key, child))
         except IdempotencyConflict as conflict:
-            task_id = conflict.detail("task_id")
-            earlier = None if task_id is None else self._find(task_id)
-            if earlier is None or call_of(earlier, self.aliases) != call_of(task, self.aliases):
+            if not conflict.detail("same_call"):
                 raise
-            return repeated(conflict, earlier.queue_id, earlier.created_at)
+            return earlier_task(conflict)
 
     def publish_all(self, items: Sequence[BatchItem]) -> list[str]:
         """Submit the items, and return their task IDs in order. Raises BacklogFull."""
@@ -156,11 +156,8 @@ class ChildPublisher:
             return None
 
     def find(self, key: str) -> Task | None:
-        return self._find(reference_of(key))
-
-    def _find(self, task_id: str) -> Task | None:
         try:
-            return _retry_until_known(partial(task_with_payload, self.client, task_id))
+            return _retry_until_known(partial(task_with_payload, self.client, reference_of(key)))
         except NotFound, PermissionDenied:
             return None
 

@@ -1,7 +1,7 @@
 """Recognizes a repeated submission by its idempotency key.
 
-A record's second digest, the *call digest*, keeps the call and its options apart, so that the error for a conflict can
-say which options differ.
+A submission with other content is a conflict. `judge` then says whether it is still the same call, by the record's
+`call_digest` (`contract/calls.py`) or else by its task.
 
 A request waits for an uncommitted one with the same key. Otherwise a repeat could find no record and be refused,
 although the first request then commits.
@@ -12,7 +12,8 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from tasks_app.contract.idempotency_keys import different_options, is_derived, is_generated_key, is_workflow_key
+from tasks_app.contract.calls import Call, compare, is_derived
+from tasks_app.contract.idempotency_keys import is_generated_key, is_workflow_key
 from tasks_app.databases import dialect
 from tasks_app.databases.columns import RECORD_COLUMNS
 from tasks_app.databases.dialect import Preparable, Query
@@ -20,13 +21,15 @@ from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.core.submission.values import Receipt, Submission
 from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.instants import format_rfc3339
-from tasks_app.models import AuditEntry, IdempotencyRecord, Operation
+from tasks_app.limits import AGED_PRIORITY_MIN, STRICT_PRIORITY_MAX, STRICT_PRIORITY_MIN
+from tasks_app.models import AuditEntry, IdempotencyRecord, Operation, Task
 from tasks_app.rules import submission_request
-from tasks_app.rules.priority_levels import earlier_levels
 from tasks_app.rules.submission_request import SubmitRequest
 from tasks_app.states import Action, Policy
 
 INSERT_COLUMNS: Final = (*RECORD_COLUMNS, "call_digest")
+_LEVELS: Final = range(STRICT_PRIORITY_MIN, STRICT_PRIORITY_MAX + 1)
+_NEGATIVE_LEVELS: Final = range(STRICT_PRIORITY_MIN, AGED_PRIORITY_MIN)
 
 
 class Record(NamedTuple):
@@ -36,6 +39,14 @@ class Record(NamedTuple):
     queue_id: str
     created_at: int
     call_digest: str | None
+
+
+class Verdict(NamedTuple):
+    is_same_call: bool
+    different_options: list[str] | None = None  # None if it is another call, or if they are not known
+
+
+_OTHER_CALL: Final = Verdict(is_same_call=False)
 
 
 def receipt_of(principal: Principal, record: Record, digest: bytes) -> Receipt | None:
@@ -51,9 +62,9 @@ def comparable_digest(tx: Tx, principal: Principal, record: Record, submission: 
 
     A true repeat can have another digest than the first request, which must not count as a conflict:
 
-    - Another release of the SDK derives a different unique key from the same arguments.
+    - The stored task has another unique key that was derived from the same arguments.
     - The request has no priority. Its digest then depends on the namespace's priority policy, which has changed.
-    - A parent has chosen another priority for its child, because that policy has changed.
+    - A child had a negative priority, which the policy now refuses, so its parent has chosen another.
     - A workflow repeats a call, whose key alone says which call it is.
     - The call was canceled unsent, and its record is from before 2.0 (`_as_stored_cancel`).
     """
@@ -71,10 +82,9 @@ def comparable_digest(tx: Tx, principal: Principal, record: Record, submission: 
         other = Policy.STRICT if principal.policy is Policy.AGED else Policy.AGED
         if submission_request.digest(request, other) == recorded and _has_policy_changed(principal, record):
             return recorded
-    if digest != recorded and request.parent_task_id is not None:
-        forms = (replace(request, priority=level) for level in earlier_levels(request, principal.policy))
-        if any(submission_request.digest(form, principal.policy) == recorded for form in forms):
-            return recorded
+    is_aged_child = request.parent_task_id is not None and principal.policy is Policy.AGED
+    if digest != recorded and is_aged_child and _is_recorded_at(_NEGATIVE_LEVELS, record, request, Policy.AGED):
+        return recorded
     if digest != recorded and submission_request.digest(_as_stored_cancel(request), principal.policy) == recorded:
         return recorded
     return digest
@@ -91,26 +101,69 @@ def _has_policy_changed(principal: Principal, since: Record) -> bool:
     return changes.filter(created_at__gte=since.created_at, data__contains='"policy"').exists()
 
 
+def _is_recorded_at(levels: range, record: Record, request: SubmitRequest, policy: Policy) -> bool:
+    forms = (replace(request, priority=level) for level in levels)
+    return any(submission_request.digest(form, policy) == bytes(record.digest) for form in forms)
+
+
 def call_digest_of(submission: Submission, policy: Policy) -> str | None:
-    """Returns the call digest, or None if the key is not one that a caller chose for a submission."""
+    call = _call_of(submission, policy)
+    return None if call is None else call.digest()
+
+
+def _call_of(submission: Submission, policy: Policy) -> Call | None:
+    """Returns None if the key is not one that a caller chose for a submission."""
     if submission.operation is not Operation.TASK_SUBMIT or submission.request.parent_task_id is not None:
         return None
     if is_generated_key(submission.key):
         return None
-    return submission_request.call_digest(submission.request, policy)
+    return submission_request.call_of(submission.request, policy)
 
 
 def conflict_details(principal: Principal, record: Record, submission: Submission) -> dict[str, Any]:
-    """Returns the details for an idempotency conflict. They have `different_options` only if the call is the same."""
+    """Returns the details for an idempotency conflict."""
     if not principal.in_scope(record.queue_id):
         return {}
     details: dict[str, Any] = {"task_id": record.task_id}
-    options = different_options(record.call_digest, call_digest_of(submission, principal.policy))
-    if options is not None:
-        details.update(
-            queue_id=record.queue_id, created_at=format_rfc3339(record.created_at), different_options=options
-        )
+    verdict = judge(record, submission, principal.policy)
+    if verdict.is_same_call:
+        details.update(same_call=True, queue_id=record.queue_id, created_at=format_rfc3339(record.created_at))
+    if verdict.different_options is not None:
+        details.update(different_options=verdict.different_options)
     return details
+
+
+def judge(record: Record, submission: Submission, policy: Policy) -> Verdict:
+    """Compares a child, or the call of a Django task or an App task, with the first use of its key."""
+    request, call = submission.request, _call_of(submission, policy)
+    if call is not None and record.call_digest is not None:
+        different = compare(record.call_digest, call, request.aliases)
+        return _OTHER_CALL if different.identity else Verdict(True, different.options)
+    is_child = request.parent_task_id is not None
+    if record.call_digest is None and (call is not None or is_child):
+        return _judge_by_task(record, request, policy)
+    return _OTHER_CALL
+
+
+def _judge_by_task(record: Record, request: SubmitRequest, policy: Policy) -> Verdict:
+    task = Task.objects.filter(pk=record.task_id, erased_at=None)
+    row = task.values_list("handler__handler", "handler__handler_version", "payload_version", "payload").first()
+    if row is None:
+        return _OTHER_CALL
+    handler, _, _, payload = row
+    repeat = Call.of_task(request.handler, request.handler_version, request.payload_version, request.payload)
+    different = compare(Call.of_task(*row), repeat, request.aliases)
+    if different.identity:
+        return _OTHER_CALL
+    # A task's row does not show the start time and options as they were sent. Only the digest can confirm them.
+    as_first = replace(
+        request, handler=handler, payload=payload, payload_digest=submission_request.digest_of_payload(payload)
+    )
+    is_confirmed = submission_request.digest(as_first, policy) == bytes(record.digest)
+    has_django_priority = repeat.options["priority"] is not None  # That one counts, and not the level derived from it.
+    if has_django_priority and not is_confirmed:
+        is_confirmed = _is_recorded_at(_LEVELS, record, as_first, policy)
+    return Verdict(True, different.options if is_confirmed else None)
 
 
 def find_receipt(

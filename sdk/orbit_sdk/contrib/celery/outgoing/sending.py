@@ -206,7 +206,7 @@ def _insert_many(messages: Sequence[Outgoing]) -> None:
     statements.insert([_delivery_for(outgoing) for outgoing in messages])
     new_entries = [batches.new_entry(outgoing.key, outgoing.task) for outgoing in messages]
     # The keys are new, so no stored call needs to be compared with other forms of these.
-    batches.add_many(new_entries, other_forms=lambda index: (), backend=orbit_backend().alias)
+    batches.add_many(new_entries, backend=orbit_backend().alias)
     for outgoing in messages:
         note_sent(outgoing.message.id)
 

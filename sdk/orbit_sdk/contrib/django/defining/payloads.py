@@ -14,6 +14,7 @@ from typing import Any
 from django.conf import settings
 from django.utils.module_loading import autodiscover_modules, import_string
 
+from orbit_sdk.contract.calls import DJANGO_PRIORITIES
 from orbit_sdk.contract.limits import HELLO_HANDLERS_MAX
 from orbit_sdk.contrib.django.compat import DjangoTask, Task, TaskResult
 from orbit_sdk.contrib.django.defining.options import options_of
@@ -23,7 +24,6 @@ from orbit_sdk.tasks.call_types import CallTypes
 VERSION = "v1"  # of the handler of every Django task
 EXPECTED = 'the payload must be {"args": […], "kwargs": {…}}, with or without "priority" and "id"'
 _REQUIRED = {"args", "kwargs"}
-_PRIORITIES = range(-100, 101)
 
 # Every validated task, by backend alias and module path. A backend cannot keep this, because each thread has its own.
 DECLARED_TASKS: dict[tuple[str, str], DjangoTask] = {}
@@ -53,7 +53,7 @@ def read_payload(payload: Any) -> Call | None:
         return None
     args, kwargs, priority = payload["args"], payload["kwargs"], payload.get("priority", 0)
     has_arguments = isinstance(args, list) and isinstance(kwargs, dict) and isinstance(payload.get("typed", []), list)
-    if not has_arguments or priority not in _PRIORITIES or not isinstance(payload.get("id", ""), str):
+    if not has_arguments or priority not in DJANGO_PRIORITIES or not isinstance(payload.get("id", ""), str):
         return None
     return Call(args, kwargs, int(priority), payload.get("id"), payload.get("typed", ()))
 

@@ -1,9 +1,4 @@
-"""Turns the call of a Django task into a submission, and recognizes the same call under a repeated key.
-
-Orbit refuses a repeated idempotency key if the content differs, but one call has several *forms*. Its payload has an
-`id` only if it went through the outbox. Its level depends on the SDK's version, and on whether the process knew the
-namespace's policy.
-"""
+"""Turns the call of a Django task into a submission."""
 
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
@@ -15,18 +10,14 @@ from datetime import datetime
 from django.conf import settings
 from django.utils import timezone
 
-from orbit_sdk.contract.limits import AGED_PRIORITY_MAX
 from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.contrib.django.defining.options import HasOptions, options_of
-from orbit_sdk.contrib.django.defining.payloads import VERSION, Call, declared_task, encoded, read_payload
-from orbit_sdk.encoding.jsoncodec import decode, encode_text
-from orbit_sdk.encoding.names import reference_of
-from orbit_sdk.models.tasks import Accepted, SubmitTask
+from orbit_sdk.contrib.django.defining.payloads import VERSION, Call, declared_task, encoded
+from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.states import Policy
-from orbit_sdk.tasks.calls import NO_TENANTS, CallBuilder, Definition, Scope, find_earlier_call
+from orbit_sdk.tasks.calls import NO_TENANTS, CallBuilder, Definition, Scope
 from orbit_sdk.tasks.options import CALL_NAMES, TaskOptions
 from orbit_sdk.tasks.parameters import Parameters, parameters_of
-lazy from orbit_sdk.client.blocking import OrbitClient
 
 _checks_arguments = ContextVar("orbit_checks_arguments", default=True)
 
@@ -89,24 +80,6 @@ def aware_run_after(task: DjangoTask) -> datetime | None:
     return timezone.make_aware(task.run_after, timezone.get_default_timezone())
 
 
-def other_forms(key: str, task: SubmitTask) -> list[SubmitTask]:
-    # A submission from the outbox keeps its numbers as text. The round trip makes the priority a number.
-    call = read_payload(decode(encode_text(task.payload)))
-    if call is None or "priority" not in task.payload:  # An App task's payload has no priority.
-        return []
-    direct_payload = {name: value for name, value in task.payload.items() if name != "id"}
-    reference = reference_of(key)
-    outbox_payload = {"id": reference, **direct_payload}
-    levels = possible_levels(call.priority)
-    forms = []
-    for payload in (direct_payload, outbox_payload):
-        for level in levels:
-            form = replace(task, payload=payload, priority=level)
-            if form != task:
-                forms.append(form)
-    return forms
-
-
 def definition_of(task: DjangoTask, options: TaskOptions) -> Definition:
     """Return the task's aliases, and the options that this call has set with `using()`.
 
@@ -121,23 +94,15 @@ def definition_of(task: DjangoTask, options: TaskOptions) -> Definition:
         overridden.append("queue")
     if task.priority != declared.priority:
         overridden.append("priority")
-    return Definition(options.aliases or (), overridden, other_forms)
+    return Definition(options.aliases or (), overridden)
 
 
-def _definition_of_entry(submission: SubmitTask) -> Definition:
-    """Return only the task's former names, because an outbox entry does not say which options its call has set."""
-    declared = declared_task(submission.handler)
+def aliases_of(handler: str) -> Sequence[str]:
+    """Return the former names of a Django task, if this process has imported it."""
+    declared = declared_task(handler)
     if declared is None or declared.backend not in getattr(settings, "TASKS", {}):
-        return Definition(other_forms=other_forms)
-    return Definition(options_of(declared).aliases or (), other_forms=other_forms)
-
-
-def find_same_call(client: OrbitClient, key: str, task: SubmitTask) -> Accepted | None:
-    """Return the task that has `key` if it is the same call in another form, or under a former name.
-
-    A relay asks this after a conflict. `deadline=0.0` turns off retries, because the relay repeats the row itself.
-    """
-    return find_earlier_call(client, key, task, _definition_of_entry(task), deadline=0.0)
+        return ()
+    return options_of(declared).aliases or ()
 
 
 def orbit_priority(priority: int, policy: Policy | None) -> int:
@@ -153,11 +118,3 @@ def orbit_priority(priority: int, policy: Policy | None) -> int:
     if priority > 0:
         return max(level, _AGED_DEFAULT + 1)  # A positive priority must outrank the default.
     return _AGED_DEFAULT if priority == 0 and policy is Policy.AGED else 0
-
-
-def possible_levels(priority: int) -> list[int]:
-    """Return every level that a stored task with this priority can have, whichever process or release enqueued it."""
-    linear = round(priority * AGED_PRIORITY_MAX / 100)
-    current = [orbit_priority(priority, policy) for policy in (*Policy, None)]
-    # Earlier releases used `linear` under STRICT, and otherwise raised it to at least 0.
-    return list(dict.fromkeys([max(0, linear), linear, *current]))

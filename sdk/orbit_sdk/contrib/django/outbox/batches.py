@@ -2,12 +2,11 @@
 
 Start with `write_call` and `write_calls`. They use plain SQL, because model instances would be slow.
 
-A repeat of a call under its key gets the earlier entry. `definition` says which differences still count as the same
-call, and gives the call's other *forms*, such as the submission that another release would write.
+A repeat of a call under its key gets the earlier entry. `definition` says which differences still count as a repeat.
 """
 
 import json
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import lru_cache
@@ -113,13 +112,9 @@ def new_entry(generated_key: str, task: SubmitTask) -> NewEntry:
 
 
 def add_many(
-    entries: Sequence[NewEntry],
-    other_forms: Callable[[int], Sequence[SubmitTask]],
-    definition: Definition | None = None,
-    *,
-    backend: str | None = None,
+    entries: Sequence[NewEntry], definition: Definition | None = None, *, backend: str | None = None
 ) -> Written:
-    """Write the entries. If a key is taken by a call that matches no form of the new one, raise OutboxConflict."""
+    """Write the entries. If a key is taken by another call, raise OutboxConflict."""
     alias, destination = outbox.database(), destination_of(backend)
     now = clock.now(alias)
     with transaction.atomic(using=alias):
@@ -142,7 +137,7 @@ def add_many(
                 existing = _model(first_with_key[entry.key], destination, now)
             if existing is not None:
                 try:
-                    _require_same_call(existing, _model(entry, destination, now), index, other_forms, definition)
+                    outbox.require_same_call(existing, _model(entry, destination, now), definition)
                 except outbox.OutboxConflict as conflict:
                     prefix_call_index(conflict, index)
                     raise
@@ -178,22 +173,6 @@ def _write_new(call: Outgoing, backend: str | None, together_with: Statement | N
         created_at = _insert_one(entry, connection, destination, together_with)
     wake_relay_on_commit(alias, destination)
     return created_at
-
-
-def _require_same_call(
-    existing: OutboxEntry,
-    entry: OutboxEntry,
-    index: int,
-    other_forms: Callable[[int], Sequence[SubmitTask]],
-    definition: Definition | None,
-) -> None:
-    try:
-        outbox.require_same(existing, entry)
-    except outbox.OutboxConflict as conflict:
-        if conflict.entry is None:  # Another destination has the key.
-            raise
-        # The stored requests differ. It may still be the same call, in an older form or with other defaults.
-        outbox.require_same_call(existing, [outbox.decode_request(entry.request), *other_forms(index)], definition)
 
 
 def _stored(keys: Sequence[str], alias: str) -> dict[str, OutboxEntry]:
@@ -342,14 +321,7 @@ def write_call(call: Outgoing, definition: Definition, backend: str | None = Non
     """Write one call, with fewer statements than `write_calls`."""
     if call.is_new:
         return Written(_write_new(call, backend), [None])
-    submission = call.submission
-    try:
-        entry, is_created = outbox.get_or_add(call.key, submission, backend=backend)
-    except outbox.OutboxConflict as conflict:
-        if conflict.entry is None:  # Another destination has the key.
-            raise
-        entry, is_created = conflict.entry, False
-        outbox.require_same_call(entry, [submission, *definition.other_forms(call.key, submission)], definition)
+    entry, is_created = outbox.get_or_add(call.key, call.submission, definition, backend=backend)
     return Written(entry.created_at, [None if is_created else entry])
 
 
@@ -364,11 +336,7 @@ def write_calls(calls: Sequence[Outgoing], definition: Definition, backend: str 
         except InvalidRequest as error:
             prefix_call_index(error, index)
             raise
-
-    def other_forms(index: int) -> Sequence[SubmitTask]:
-        return definition.other_forms(calls[index].key, calls[index].submission)
-
-    return add_many(new_entries, other_forms, definition, backend=backend)
+    return add_many(new_entries, definition, backend=backend)
 
 
 def store_schedule_change(name: str, change: ScheduleChange, *, backend: str | None = None) -> None:

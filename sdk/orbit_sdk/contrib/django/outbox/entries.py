@@ -1,15 +1,9 @@
-"""Writes, finds and retries outbox entries, and decides whether a call with a used key repeats the stored call.
-
-`require_same` compares the *members* of two entries' JSON requests. If it fails, the caller can try the more lenient
-`require_same_call`. That also accepts the call's other *forms*, such as the one that another release would write, and
-options that a deploy has changed in the task's decorator.
-"""
+"""Writes, finds and retries outbox entries."""
 
 import hashlib
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
-from dataclasses import replace
 from datetime import datetime
 from typing import Any
 
@@ -18,25 +12,21 @@ from django.db.models import BigIntegerField, Exists, Expression, OuterRef, Quer
 from django.db.models.functions import Coalesce
 
 from orbit_sdk.client.repeating import poll_pauses
-from orbit_sdk.contract import limits
-from orbit_sdk.contract.idempotency_keys import is_derived, is_workflow_key
+from orbit_sdk.contract.idempotency_keys import is_workflow_key
 from orbit_sdk.contract.limits import AGED_PRIORITY_MAX, PAYLOAD_BYTES_MAX
 from orbit_sdk.contract.outbox import erasures, old_rows
-from orbit_sdk.contract.outbox.erasures import ERASED, erased
 from orbit_sdk.contract.outbox.rows import TOO_OLD
 from orbit_sdk.contract.outbox.statements import escaped, is_character_error
 from orbit_sdk.contract.outbox.table import BEFORE_ALL_KEYS
-from orbit_sdk.contrib.django.defining.submissions import possible_levels
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import clock
 from orbit_sdk.contrib.django.outbox.indexes import NO_KEYS, EntryKeys, add_related_rows, keys_of, needs_related_rows
+from orbit_sdk.contrib.django.outbox.repeats import conflicting_members
 from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
-from orbit_sdk.contrib.django.sharing.destinations import MAIN, alias_in, destination_of, main_policy, policy_of
+from orbit_sdk.contrib.django.sharing.destinations import MAIN, alias_in, destination_of, main_policy
 from orbit_sdk.encoding.jsoncodec import (
     InvalidJson,
-    Literal,
     Numbers,
-    canonical,
     decode,
     encode_text,
     invalid_value_path,
@@ -46,7 +36,6 @@ from orbit_sdk.encoding.typed_json import TypeMismatch, read
 from orbit_sdk.encoding.wire import check_key, current_traceparent
 from orbit_sdk.errors import ApiError, InvalidRequest, OrbitError, WaitTimeout, api_error, whole_wait_timeout
 from orbit_sdk.models.tasks import SubmitTask
-from orbit_sdk.states import Policy, RetryMode
 from orbit_sdk.tasks.calls import Definition
 from orbit_sdk.tasks.submission_rules import check_request
 
@@ -59,15 +48,11 @@ _WAITS_FOR_BY_CODE = {
     TOO_OLD: "you to upgrade the server, and then the relay",
 }
 
-_WHOLE_REQUEST = "request"  # reported in place of a member's name if a request is not a JSON object
-
 
 class OutboxConflict(OrbitError):
     """The outbox already has an entry with this key and different content."""
 
     __module__ = "orbit_sdk.contrib.django.outbox"  # Stored errors contain the public path.
-
-    entry: OutboxEntry | None = None  # the entry that has the key; None if that entry is for another destination
 
 
 def database() -> str:
@@ -102,7 +87,13 @@ def add(
 
 
 def get_or_add(
-    key: str, task: SubmitTask, *, using: str | None = None, is_new: bool = False, backend: str | None = None
+    key: str,
+    task: SubmitTask,
+    definition: Definition | None = None,
+    *,
+    using: str | None = None,
+    is_new: bool = False,
+    backend: str | None = None,
 ) -> tuple[OutboxEntry, bool]:
     alias = using or database()
     request = encode_request(task)
@@ -115,7 +106,7 @@ def get_or_add(
             stored = entry
         else:
             stored = get_or_insert(entry, alias)
-            require_same(stored, entry)
+            require_same_call(stored, entry, definition)
         is_created = stored is entry
         if is_created and has_related_rows:
             add_related_rows([entry], alias)
@@ -142,94 +133,14 @@ def new_entry(
     )
 
 
-def require_same(stored: OutboxEntry, entry: OutboxEntry) -> None:
+def require_same_call(stored: OutboxEntry, entry: OutboxEntry, definition: Definition | None) -> None:
+    """Raise OutboxConflict unless `entry` repeats the call that has its key."""
     if is_workflow_key(entry.key):  # The key alone says which of a workflow's calls this is.
         return
     if alias_in(stored.destination) != alias_in(entry.destination):
         raise OutboxConflict(f"the key {entry.key!r} is already in the outbox for another alias in TASKS")
-    different = different_members(stored.request, entry.request, stored.destination)
-    if different:
-        raise _conflict(stored, different)
-
-
-def require_same_call(stored: OutboxEntry, forms: Sequence[SubmitTask], definition: Definition | None) -> None:
-    """Raise OutboxConflict unless the stored entry is the same call as one of `forms`, the current one first.
-
-    `definition.explains(names)` is true for options that come from the decorator, not from the call. They may differ.
-    """
-    differences = []
-    for task in forms:
-        for different in _differences(stored, task, definition):
-            if not different:
-                return
-            differences.append(different)
-    raise _conflict(stored, _members_to_report(differences, definition)) from None
-
-
-def _members_to_report(differences: list[list[str]], definition: Definition | None) -> list[str]:
-    """Return the members that the error names: those of the comparison that came closest.
-
-    `differences` has the members that differ in each comparison, beginning with the exact one.
-    """
-    closest = min(differences, key=len)
-    causes = set(closest)
-    is_priority_from_definition = definition is not None and definition.explains(["priority"])
-    call_has_other_priority = "priority" in differences[0] and not is_priority_from_definition
-    if "payload" in causes and call_has_other_priority:
-        # The closest comparison has copied the stored priority, so it sees the call's own only in the payload.
-        causes.add("priority")
-    return sorted(causes)
-
-
-def _conflict(stored: OutboxEntry, different: list[str]) -> OutboxConflict:
-    names = ", ".join(different)
-    conflict = OutboxConflict(f"the key {stored.key!r} is already in the outbox with different content: {names}")
-    conflict.entry = stored
-    return conflict
-
-
-def _differences(stored: OutboxEntry, task: SubmitTask, definition: Definition | None) -> Iterator[list[str]]:
-    """Yield the members that differ: first in an exact comparison, then ignoring what the definition has set."""
-    yield different_members(stored.request, encode_request(task), stored.destination)
-    if definition is None:
-        return
-    if stored.state == OutboxState.REFUSED and not stored.has_ended_canceled:
-        # A deploy may have corrected the refused option, but the stored entry will not run. Without a conflict, the
-        # caller would believe that the task is enqueued.
-        return
-    try:
-        original = decode_request(stored.request)
-    except InvalidRequest:  # A damaged entry equals no valid request.
-        return
-    if original.handler in definition.aliases:
-        task = replace(task, handler=original.handler)
-    if definition.explains(["sensitive"]):  # This option decides whether payloads are compared by their digests.
-        task = replace(task, sensitive=original.sensitive)
-    for form in _with_priority_of(original, task, definition):
-        different = different_members(stored.request, encode_request(form), stored.destination)
-        yield [name for name in different if not definition.explains([name])]
-
-
-def _with_priority_of(original: SubmitTask, task: SubmitTask, definition: Definition) -> list[SubmitTask]:
-    """Return copies of `task` that have the priority of the `original` call, for a comparison.
-
-    A Django task has two priorities: Django's, in the payload, and Orbit's, which is derived from it. A deploy that
-    changes the priority therefore changes the payload too, which must not be a conflict.
-    """
-    if "priority" not in task.payload:  # It is not a Django task.
-        return [task]
-    priorities: list[object]
-    if not definition.explains(["priority"]):  # The call has set the priority itself, so a difference counts.
-        priorities = [task.payload["priority"]]
-    elif isinstance(original.payload, dict):
-        priorities = [original.payload.get("priority")]
-    else:
-        # Only the digest of the sensitive payload is left, so try each Django priority that fits Orbit's.
-        priorities = [priority for priority in range(-100, 101) if original.priority in possible_levels(priority)]
-    return [
-        replace(task, priority=original.priority, payload={**task.payload, "priority": priority})
-        for priority in priorities
-    ]
+    if names := ", ".join(conflicting_members(stored, entry.request, definition)):
+        raise OutboxConflict(f"the key {entry.key!r} is already in the outbox with different content: {names}")
 
 
 def sending_priority(task: SubmitTask) -> int:
@@ -441,65 +352,6 @@ def decode_request(text: str) -> SubmitTask:
 
 def digest_of(key: str) -> str:
     return hashlib.sha256(key.encode()).hexdigest()
-
-
-def different_members(stored: str, request: str, destination: str) -> list[str]:
-    """Return the names of the JSON members in which two requests differ. Numbers count as written.
-
-    Defaults are filled in here and not when an entry is written, because earlier releases store requests as given.
-    """
-    if stored == request:
-        return []
-    try:
-        # A stored sensitive payload may have been replaced with its digest, so `erased` does that to both.
-        both = [decode(erased(text), numbers=Numbers.LITERAL) for text in (stored, request)]
-        if not all(isinstance(members, dict) for members in both):
-            return [_WHOLE_REQUEST]
-        policy = policy_of(destination)
-        first = _canonical_members(both[0], policy)
-        second = _canonical_members(both[1], policy)
-    except InvalidJson:  # A damaged entry equals no valid request.
-        return [_WHOLE_REQUEST]
-    return sorted(name for name in first.keys() | second.keys() if first.get(name) != second.get(name))
-
-
-def _canonical_members(members: dict[str, Any], policy: Policy | None) -> dict[str, object]:
-    return {name: canonical(value) for name, value in _with_defaults(members, policy).items()}
-
-
-def _with_defaults(members: dict[str, Any], policy: Policy | None) -> dict[str, Any]:
-    complete = {**members, "retry": _complete_retry(members.get("retry", {"mode": RetryMode.NEVER.value}))}
-    # Orbit leaves these two members out when it compares requests.
-    complete.pop("restore_token", None)
-    complete.pop("tags", None)
-    complete.setdefault("sequence_on_failure", "halt")
-    # Releases can derive different keys for `unique=True` from one call, so all derived keys count as equal.
-    if is_derived(members.get("unique_key")):
-        complete["unique_key"] = True
-    if ERASED in complete:
-        complete["payload"] = complete.pop(ERASED)
-    if "available_at" not in members:  # Orbit refuses `delay_ms` together with `available_at`.
-        complete.setdefault("delay_ms", 0)
-    # An omitted priority means 0 only under AGED and without a parent. Otherwise it is inherited.
-    if policy is Policy.AGED and "parent_task_id" not in members:
-        complete.setdefault("priority", 0)
-    return complete
-
-
-def _complete_retry(retry: Any) -> Any:
-    if not isinstance(retry, dict):
-        return retry
-    if retry.get("mode") not in (RetryMode.SAFE, RetryMode.ON_REQUEST):
-        return {"max_attempts": 1, **retry}
-    initial = retry.get("initial_backoff_ms", limits.RETRY_INITIAL_BACKOFF_MS_DEFAULT)
-    exceeds_default_max = isinstance(initial, Literal) and float(initial) > limits.RETRY_MAX_BACKOFF_MS_DEFAULT
-    return {
-        "max_attempts": limits.RETRY_ATTEMPTS_DEFAULT,
-        "initial_backoff_ms": initial,
-        "max_backoff_ms": initial if exceeds_default_max else limits.RETRY_MAX_BACKOFF_MS_DEFAULT,
-        "multiplier": limits.RETRY_MULTIPLIER_DEFAULT,
-        **retry,
-    }
 
 
 def describe(error: OrbitError) -> tuple[str, str]:

@@ -191,8 +191,8 @@ class Relay:
                 return delegation.LeaseState(
                     lease.is_held, lease.is_standby, lease.is_shared, lease.is_on_this_machine, seconds
                 )
-            case delegation.FindSameCall(key, request):
-                return self._orbit.same_call(key, request)
+            case delegation.AddAliases(request):
+                return self._orbit.with_aliases(request)
             case delegation.Log(level, text):
                 self._orbit.log(level, text)
         return None

@@ -26,8 +26,8 @@ from orbit_sdk.contract.outbox.rows import (
     body_of,
     queue_of,
 )
-from orbit_sdk.contrib.django.defining.submissions import find_same_call
-from orbit_sdk.contrib.django.outbox.entries import decode_request, describe
+from orbit_sdk.contrib.django.defining.submissions import aliases_of
+from orbit_sdk.contrib.django.outbox.entries import decode_request, describe, encode_request
 from orbit_sdk.contrib.django.sharing.pooling import release_pooled_connections
 from orbit_sdk.encoding import wire
 from orbit_sdk.errors import (
@@ -42,6 +42,7 @@ from orbit_sdk.errors import (
     Unauthenticated,
     UnverifiableResponse,
 )
+from orbit_sdk.tasks.calls import with_aliases
 
 # Until a row has failed this often, an unanswered request counts as an outage, without asking `_answers_probe`.
 ATTEMPTS_BEFORE_PROBE = 3
@@ -94,17 +95,14 @@ class RemoteOrbit(Orbit):
             # The queue was deleted after its ID was cached. The lookup creates it again, so the row can be retried.
             if answer.queue_is_deleted and look_up_again(self._client, queue_of(row.request)):
                 return answer._replace(status=Status.LATER)
-            if answer.code == "IDEMPOTENCY_CONFLICT":  # Only the project knows the former names of its tasks.
-                task_id = self.same_call(str(row.members["key"]), row.request)
-                return answer if task_id is None else Answer(Status.DONE, task_id)
         except OrbitError as error:
             return self._answer_to_failed_request(error)
         return answer
 
-    def same_call(self, key: str, request: str) -> str | None:
-        """After an idempotency conflict, return the ID of the key's task if that is the same call."""
-        found = find_same_call(self._client, key, decode_request(request))
-        return None if found is None else found.task_id
+    def with_aliases(self, request: str) -> str | None:
+        task = decode_request(request)
+        aliases = aliases_of(task.handler)
+        return encode_request(with_aliases(task, aliases)) if aliases else None
 
     def _is_outage(self, attempts: int) -> bool:
         # A request can also go unanswered because of its content, as when a proxy filters it. If that counted as an

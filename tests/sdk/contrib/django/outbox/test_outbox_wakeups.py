@@ -80,7 +80,7 @@ def test_every_way_to_write_wakes_after_the_commit_only(alias: str, listener: so
     for write in (
         lambda: outbox.add("one", a_task(), backend=alias),
         lambda: batches.add_new("new", a_task(), backend=alias),
-        lambda: batches.add_many([entry], lambda index: [], backend=alias),
+        lambda: batches.add_many([entry], backend=alias),
         lambda: control.signal("approved", None),
         lambda: control.cancel(None),
     ):

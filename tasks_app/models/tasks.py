@@ -233,6 +233,10 @@ class Task(models.Model):
                 condition=Q(state__in=[TaskState.FAILED, TaskState.EXPIRED, TaskState.CANCELED]),
             ),
             only_when("task_dismissed_only_when_failed", "dismissed_at", condition=Q(state=TaskState.FAILED)),
+            check(
+                "task_restored_at_within_fencing_token",
+                Q(restored_at=None) | Q(restored_at__gt=0, restored_at__lte=F("fencing_token")),
+            ),
         ]
         indexes = [
             # Lets a claim read tasks in order, with one seek per queue, lane and handler.

@@ -1,4 +1,4 @@
-"""The outbox rows of every kind that 1.10.0 writes are delivered, whether it wrote them before `migrate` or after."""
+"""The outbox rows of every kind that 1.10.0 writes are delivered, also those written after the upgrade to 2.0."""
 
 import json
 from pathlib import Path
@@ -18,6 +18,7 @@ from tests.tasks_app.factories import make_tenant
 
 pytestmark = [pytest.mark.database, pytest.mark.processes, pytest.mark.slow, pytest.mark.each_engine]
 RELEASE, ITS_LAST_MIGRATION = "4606731", "0017"
+LAST_OF_2_0 = "0023"
 WEB_PROCESS = """
 import json, sys, django
 from django.conf import settings
@@ -71,8 +72,7 @@ def test_rows_of_every_kind_are_delivered(transactional_db: None, tmp_path: Path
     call("sent", "main")
     relay.run_once()
     try:
-        if is_before_migrate:
-            call_command("migrate", "orbit_outbox", ITS_LAST_MIGRATION, verbosity=0)
+        call_command("migrate", "orbit_outbox", ITS_LAST_MIGRATION if is_before_migrate else LAST_OF_2_0, verbosity=0)
         run_released_web_process(tmp_path)
         for condition, mark in RELAY_MARKS.items() if is_before_migrate else ():
             connection.cursor().execute(

@@ -32,13 +32,13 @@ def celery_call(payload: str) -> CeleryCall | None:
     if '"celery"' not in payload:
         return None
     try:
-        # Numbers stay text, so that they keep their digits for the comparison in `_may_hide`.
-        document = json.loads(payload, parse_int=str, parse_float=str)
+        # `int` would refuse a very long number.
+        document = json.loads(payload, parse_int=str)
     except ValueError:
         return None
     match document:
         case {"celery": {"reference": str(), "headers": dict(headers)} as envelope}:
-            is_hidden = envelope["hidden"] if "hidden" in envelope else _may_hide(document, headers)
+            is_hidden = envelope.get("hidden", True)
         # The message exceeded Orbit's limits, so the payload has only its ID and descriptions.
         case {"celery": {"reference": str(), "id": _} as headers}:
             is_hidden = False
@@ -60,20 +60,6 @@ def shown_payload(payload: str) -> str:
     if call is None or not call.is_hidden:
         return payload
     return json.dumps({"celery": {"id": call.id, "argsrepr": call.argsrepr, "kwargsrepr": call.kwargsrepr}})
-
-
-def _may_hide(document: dict[str, Any], headers: dict[str, Any]) -> bool:
-    """Guess whether a payload of release 1.6.0, which has no `hidden` flag, has hidden arguments.
-
-    It counts as hidden if its body is encoded, or if its reprs leave out any name or value of the arguments.
-    """
-    if "args" not in document or has_hiding_signature(document):
-        return True
-    # A repr may escape an apostrophe.
-    descriptions = " ".join(str(headers.get(name)) for name in REPRS).replace("\\'", "'")
-    containers = _containers_in([document["args"], document.get("kwargs")])
-    parts = (part for container in containers for part in _parts_of(container))
-    return any(str(part) not in descriptions for part in parts if not isinstance(part, _CONTAINERS))
 
 
 def has_hiding_signature(value: object) -> bool:

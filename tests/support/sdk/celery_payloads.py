@@ -14,7 +14,8 @@ def payload(*, hidden=None, body=None, chain=None, **more_kwargs):
 
 
 SHOWN = {
-    "json": (payload(), '"a.pdf", pages=[1, 2]'),
+    "json": (payload(hidden=False), '"a.pdf", pages=[1, 2]'),
+    "old-json": (payload(), "'a.pdf', pages=(1, 2)"),
     "long": (payload(hidden=False, chain=["x" * 5000]), '"a.pdf", pages=[1, 2]'),
     "pickle": (payload(body="x" * 5000), "'a.pdf', pages=(1, 2)"),
     "large": ({"celery": {"reference": "a" * 32, "id": CELERY_ID, **REPRS}}, "'a.pdf', pages=(1, 2)"),

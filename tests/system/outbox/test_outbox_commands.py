@@ -115,19 +115,6 @@ def test_an_unsent_call_is_canceled_by_its_tombstone_alone(tasks: Any, world: Wo
     assert world.states() == ["CANCELED"]
 
 
-def test_a_cancel_that_1_10_writes_during_a_deploy_is_delivered(tasks: Any, world: World) -> None:
-    result = tasks.add.enqueue(1)
-    result.cancel()
-    OutboxEntry.objects.update(state="REFUSED", error_code="CANCELING", canceled_at=None)
-    result.refresh()
-    assert (result.status, result.metadata["cancel_requested"]) == ("READY", True)
-    assert not outbox.retry(OutboxEntry.objects.get())
-
-    world.send()
-
-    assert (world.states(), OutboxCommand.objects.count()) == (["CANCELED"], 0)
-
-
 def test_a_signal_before_the_cancel_of_an_unsent_call_is_no_refusal(tasks: Any, world: World) -> None:
     result = tasks.add.enqueue(1)
     result.signal("approved")

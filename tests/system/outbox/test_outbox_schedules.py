@@ -7,7 +7,7 @@ from unittest.mock import Mock, patch
 from uuid import UUID
 
 import pytest
-from django.db import transaction
+from django.db import IntegrityError, transaction
 from django.test import override_settings
 from django.utils import timezone
 
@@ -155,14 +155,11 @@ def test_the_many_changes_of_one_transaction_do_not_delay_a_cancel(send, report,
     assert set(OutboxCommand.objects.values_list("action", flat=True)) == {"SCHEDULE"}
 
 
-def test_a_change_that_1_10_writes_during_a_deploy_is_delivered(send, report):
+def test_a_change_in_the_form_of_1_10_is_refused_instead_of_lost(send, report):
     report.set_schedule("a", "@daily", args=[CUSTOMER])
-    OutboxCommand.objects.update(state="DEFERRED")
 
-    send()
-    send()
-
-    assert set(plans(send)) == {"a"}
+    with pytest.raises(IntegrityError, match="orbit_command_state_of_action"), transaction.atomic():
+        OutboxCommand.objects.update(state="DEFERRED")
 
 
 def test_a_failed_change_is_repeated_and_delays_only_its_schedule(send, report):

@@ -2,8 +2,12 @@
 
 import json
 import re
+from importlib import import_module
+from types import SimpleNamespace
 
 import pytest
+from django.apps import apps
+from django.db import connection
 
 from tasks_app.models import Handler
 from tests.support.admin.lists import download
@@ -43,10 +47,24 @@ def test_no_page_export_or_search_reveals_hidden_arguments(world, administrator,
     assert task.pk in administrator.get(TASKS, {"payload_text": "a.pdf"}, follow=True).text
 
 
+def migrated(task):
+    import_module("tasks_app.migrations.0078_mark_celery_payloads").mark(apps, SimpleNamespace(connection=connection))
+    task.refresh_from_db()
+    return task
+
+
+@pytest.mark.each_engine
+@pytest.mark.parametrize("document", HIDDEN.values(), ids=HIDDEN)
+def test_the_migration_shows_no_payload_that_may_hide_something(world, document):
+    assert json.loads(migrated(failed(world, document)).payload) == document
+
+
 @pytest.mark.smoke
+@pytest.mark.each_engine
 @pytest.mark.parametrize("hidden", [False, None])
 def test_an_ordinary_call_can_be_read_searched_and_edited(world, administrator, hidden):
-    task = failed(world, payload(hidden=hidden))
+    task = migrated(failed(world, payload(hidden=hidden)))
+    assert json.loads(task.payload) == payload(hidden=False)
     assert administrator.get(f"{TASKS}{task.pk}/json/payload/").text == task.payload
     assert "do/edit-and-replay/" in administrator.get(detail(task)).text
     assert task.pk in administrator.get(TASKS, {"payload_text": "a.pdf"}, follow=True).text

@@ -136,6 +136,7 @@ BROKEN: dict[str, list[Row]] = {
     "task_failed_has_error": [{**FAILED, "error": None, "error_code": None}],
     "task_replayed_only_from_an_unsuccessful_end": only_in(("FAILED", "EXPIRED", "CANCELED"), "replayed_as", an_id(99)),
     "task_dismissed_only_when_failed": only_in(("FAILED",), "dismissed_at", AT),
+    "task_restored_at_within_fencing_token": [{"restored_at": 0}, {"restored_at": AT, "fencing_token": AT - 1}],
     "task_log_dropped_not_negative": [{"dropped": -1}],
     "step_state_known": [{"state": "LOST", "done_at": None}],
     "step_wait_kind_fits": [{"wait_kind": "NAP"}, {"wait_kind": "SLEEP", "state": "SIGNAL"}],

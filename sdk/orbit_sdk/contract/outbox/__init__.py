@@ -11,7 +11,6 @@ The SDK's commands run it, and so does a server that is embedded or has ORBIT_OU
 - An entry's `request` is its submission, as JSON. Its `position`, or else its ID, is its order among the calls.
 - An entry's `fairness_hash` identifies its queue in the high bits and its fairness key in the low bits. Its `burst`
   identifies its debounce group, in which releases before 2.0 let a newer entry *supersede* an older one.
-- An *old cancel* is release 1.10.0's form of a canceled entry: REFUSED, with the code CANCELING.
 - An entry of a sequence has a *place*: a row in another table, whose *digest* identifies the sequence.
 - A *tree* is a task together with its descendants.
 """

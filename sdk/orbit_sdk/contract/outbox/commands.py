@@ -23,7 +23,7 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from typing import NamedTuple
 
-from . import old_rows, rows, statements, tree_cancels
+from . import rows, statements, tree_cancels
 from .orbit import Orbit
 from .rows import BODY_BYTES_MAX, CANCEL_REFUSED, ROW_BYTES, Answer, Row, Status
 from .statements import COMMAND_TABLE, id_list, with_storable_text
@@ -74,7 +74,6 @@ class _EntryState(NamedTuple):
     state: str
     task_id: str
     is_canceled: bool
-    is_old_cancel: bool
     error_code: str
     error_message: str
 
@@ -171,18 +170,16 @@ class Commands:
     def _settled_entries(self, entry_ids: set[int]) -> dict[int, _EntryState]:
         """Send the tombstones of the canceled entries together, and then return the current state of every entry."""
         entries = self._read_entries(entry_ids)
-        old_cancels = [entry_id for entry_id, entry in entries.items() if entry.is_old_cancel]
-        old_rows.convert_cancels(self._table.connection, old_cancels, self._table.timestamp())
         unsent = [entry_id for entry_id, entry in entries.items() if entry.state == "PENDING" and entry.is_canceled]
-        if not old_cancels and not unsent:
+        if not unsent:
             return entries
-        self._send_tombstones(sorted(old_cancels + unsent))
+        self._send_tombstones(sorted(unsent))
         return self._read_entries(entry_ids)
 
     def _read_entries(self, ids: set[int]) -> dict[int, _EntryState]:
         if not ids:
             return {}
-        columns = f"id, state, task_id, canceled_at IS NOT NULL, {old_rows.IS_CANCELING}, error_code, error_message"
+        columns = "id, state, task_id, canceled_at IS NOT NULL, error_code, error_message"
         rows = self._table.execute(
             f"SELECT {columns} FROM {self._table.by_index('PRIMARY')} WHERE id IN ({id_list(ids)})"
         )
@@ -208,8 +205,6 @@ class Commands:
         if entry.state == "PENDING":  # It is canceled, and `_settled_entries` has failed to send its tombstone.
             status = Status.UNANSWERED if self._orbit.is_unreachable else Status.LATER
             return Answer(status, code=entry.error_code, message=entry.error_message)
-        if entry.is_old_cancel:  # A 1.10.0 process has just canceled it again.
-            return Answer(Status.WAITING)
         if entry.error_code == CANCEL_REFUSED:
             return Answer.of_error("PERMISSION_DENIED", entry.error_message)
         if command.action == "CANCEL":
@@ -218,7 +213,7 @@ class Commands:
 
     def _schedule_row(self, command: Command) -> Row:
         change = json.loads(command.payload)
-        change.pop("latest", None)  # a mark that only 1.10.0 needs
+        change.pop("latest", None)  # A stored change can have this mark, which Orbit does not know.
         request = change.pop("request")
         members = {"kind": "SCHEDULE", "reference": command.reference, "name": command.name, "position": command.id}
         return Row({**change, **members, "written_at": self._table.microseconds(command.created_at)}, request)

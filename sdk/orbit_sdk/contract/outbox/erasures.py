@@ -15,7 +15,6 @@ from msgspec.json import decode, encode
 
 from ..calls import DJANGO_PRIORITIES, is_call
 from ..limits import seconds_to_next_check
-from . import old_rows
 from .orbit import Orbit
 from .rows import CANCEL_REFUSED
 from .statements import COMMAND_TABLE, ENTRY_TABLE
@@ -28,29 +27,23 @@ ERASURES_PER_ROUND = 32
 
 class _Erasure(NamedTuple):
     id: int
-    action: str
     entry_id: int
     created_at: datetime
     next_attempt_at: datetime
 
 
 def erase_due(table: OutboxTable, orbit: Orbit) -> bool:
-    """Check the due erasures, and return whether another round has work at once.
-
-    Release 1.10.0 stores schedule changes in the same state, so those are converted here.
-    """
+    """Check the due erasures, and return whether another round has work at once."""
     query = f"SELECT {', '.join(_Erasure._fields)} {DUE_ERASURES} ORDER BY next_attempt_at LIMIT {ERASURES_PER_ROUND}"
     erasures = [_Erasure._make(row) for row in table.execute(query, table.destination, table.timestamp())]
     for erasure in erasures:
-        if erasure.action != ACTION:
-            old_rows.convert_schedule_change(table.connection, erasure.id)
-        elif not _erase(table, orbit, erasure.id, erasure.entry_id):
+        if not _erase(table, orbit, erasure.id, erasure.entry_id):
             if orbit.is_unreachable:  # The rest stay due, because another relay may reach Orbit.
                 return False
             # The pause is as long as the erasure has waited so far, so the pauses double.
             due_at = table.timestamp(seconds=seconds_to_next_check(erasure.next_attempt_at - erasure.created_at))
             table.execute(f"UPDATE {COMMAND_TABLE} SET next_attempt_at = %s WHERE id = %s", due_at, erasure.id)
-    return len(erasures) == ERASURES_PER_ROUND or any(erasure.action != ACTION for erasure in erasures)
+    return len(erasures) == ERASURES_PER_ROUND
 
 
 def erase_ended(table: OutboxTable, orbit: Orbit) -> None:
@@ -67,7 +60,7 @@ def _erase(table: OutboxTable, orbit: Orbit, erasure_id: int, entry_id: int) -> 
     """Erase the entry's arguments, or return False if it may have to be sent again."""
     # An entry without a task has ended only if it was canceled or superseded in the outbox.
     is_canceled = f"canceled_at IS NOT NULL AND error_code <> '{CANCEL_REFUSED}'"
-    ended_unsent = f"state = 'REFUSED' AND NOT {old_rows.IS_CANCELING} AND ({is_canceled} OR superseded_by IS NOT NULL)"
+    ended_unsent = f"state = 'REFUSED' AND ({is_canceled} OR superseded_by IS NOT NULL)"
     entries = table.execute(f"SELECT request, task_id, {ended_unsent} FROM {ENTRY_TABLE} WHERE id = %s", entry_id)
     for request, task_id, has_ended_unsent in entries:  # There is no row if the entry has been deleted.
         if not (orbit.has_ended(task_id) if task_id else has_ended_unsent):

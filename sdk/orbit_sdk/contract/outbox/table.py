@@ -17,7 +17,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
 from ..bookmarks import Bookmarks
-from . import clock, old_rows, statements
+from . import clock, statements
 from .identity import Identity, read_identity
 from .rows import BODY_BYTES_MAX, ROW_BYTES, Sender
 from .statements import COMMAND_TABLE, ENTRY_TABLE, Changes, id_list
@@ -38,12 +38,15 @@ _PENDING_AND_DUE = "state = 'PENDING' AND destination = %s AND next_attempt_at <
 _PENDING_BY_AGE = "state = (SELECT 'PENDING') AND COALESCE(destination = %s, FALSE)"
 _COMMANDS = f"FROM {COMMAND_TABLE} WHERE {_PENDING_AND_DUE}"
 # An erasure of sensitive arguments is a command that stays in the state DEFERRED until its task has ended.
-DUE_ERASURES = f"FROM {COMMAND_TABLE} WHERE state = 'DEFERRED' AND destination = %s AND next_attempt_at <= %s"
+# The action is checked too, because a server may send an outbox whose project has yet to migrate it.
+DUE_ERASURES = (
+    f"FROM {COMMAND_TABLE} WHERE state = 'DEFERRED' AND destination = %s AND next_attempt_at <= %s AND action = 'ERASE'"
+)
 # A command waits for its entry to be sent, unless that was canceled or superseded. The SQL avoids NOT EXISTS, for
 # which MariaDB can read all entries first.
 _AWAITED_ENTRY = (
     f"SELECT 1 FROM {ENTRY_TABLE} e WHERE e.id = {COMMAND_TABLE}.entry_id AND e.state <> 'SENT'"
-    f" AND e.canceled_at IS NULL AND e.superseded_by IS NULL AND NOT e.{old_rows.IS_CANCELING}"
+    " AND e.canceled_at IS NULL AND e.superseded_by IS NULL"
 )
 IS_DELIVERABLE = f"{_PENDING_AND_DUE} AND ({_AWAITED_ENTRY}) IS NULL"  # takes the destination and the current time
 # Whether a round could deliver a command. Unlike IS_DELIVERABLE, this also accepts a command whose entry is unsent but

@@ -7,9 +7,9 @@
 The first shape is for a JSON body. The second holds any other body, in base64. The third is for a message that exceeds
 Orbit's limits on size or JSON. The delivery then stores the whole message, in the first or second shape.
 
-`hidden` says whether people may see only the descriptions `argsrepr` and `kwargsrepr`. Release 1.6.0 wrote no `hidden`,
-and no descriptions in the third shape. `embed` is the third item of Celery's body, after the arguments. It has the
-callbacks, the chain and the chord.
+`hidden` says whether people may see only the descriptions `argsrepr` and `kwargsrepr`. A stored payload without it
+counts as hidden. `embed` is the third item of Celery's body, after the arguments. It has the callbacks, the chain and
+the chord.
 """
 
 import base64

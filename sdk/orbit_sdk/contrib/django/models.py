@@ -6,11 +6,9 @@ task.
 """
 
 from datetime import datetime
-from typing import Any, Self
 
 from django.db import models
 
-lazy from orbit_sdk.contract.outbox import old_rows
 lazy from orbit_sdk.contract.outbox.rows import CANCEL_REFUSED
 
 # Without a settings module mypy cannot infer the types of fields.
@@ -115,12 +113,6 @@ class OutboxEntry(models.Model):
     def __str__(self) -> str:
         return f"{self.key} ({self.state})"
 
-    @classmethod
-    def from_db(cls, *args: Any, **kwargs: Any) -> Self:
-        entry: Self = super().from_db(*args, **kwargs)
-        old_rows.convert_read_entry(entry.__dict__)  # Release 1.10.0 stored cancels in another form.
-        return entry
-
     @property
     def has_ended_canceled(self) -> bool:
         """Whether it was canceled or superseded, and Orbit has no task for it and will get none."""
@@ -205,9 +197,9 @@ class OutboxCommand(models.Model):
         ]
         constraints = [
             models.CheckConstraint(
-                name="orbit_command_state_fits_action",
+                name="orbit_command_state_of_action",
                 condition=models.Q(state__in=["PENDING", "REFUSED"], action__in=["CANCEL", "SIGNAL", "SCHEDULE"])
-                | models.Q(state="DEFERRED", action__in=["ERASE", "SCHEDULE"]),  # 1.10.0 writes the latter.
+                | models.Q(state="DEFERRED", action="ERASE"),
             )
         ]
 

@@ -14,7 +14,7 @@ from django.db.models.functions import Coalesce
 from orbit_sdk.client.repeating import poll_pauses
 from orbit_sdk.contract.idempotency_keys import is_workflow_key
 from orbit_sdk.contract.limits import AGED_PRIORITY_MAX, PAYLOAD_BYTES_MAX
-from orbit_sdk.contract.outbox import erasures, old_rows
+from orbit_sdk.contract.outbox import erasures
 from orbit_sdk.contract.outbox.rows import TOO_OLD
 from orbit_sdk.contract.outbox.statements import escaped, is_character_error
 from orbit_sdk.contract.outbox.table import BEFORE_ALL_KEYS
@@ -233,10 +233,8 @@ def resendable(entries: QuerySet[OutboxEntry]) -> QuerySet[OutboxEntry]:
 
 
 def _refused_by_orbit(entries: QuerySet[OutboxEntry]) -> QuerySet[OutboxEntry]:
-    # Releases before 2.0 gave superseded entries the lowest `fairness_hash`, so an index can skip them. Release 1.10.0
-    # stored a cancel as REFUSED with the code CANCELING.
-    refused = entries.filter(state=OutboxState.REFUSED, fairness_hash__gt=BEFORE_ALL_KEYS, superseded_by=None)
-    return refused.exclude(error_code=old_rows.CANCELING)
+    # Superseded entries have the lowest `fairness_hash`, so an index can skip them.
+    return entries.filter(state=OutboxState.REFUSED, fairness_hash__gt=BEFORE_ALL_KEYS, superseded_by=None)
 
 
 def wait_until_sent(reference: str, *, timeout: float | None) -> tuple[str, float | None]:

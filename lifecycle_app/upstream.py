@@ -23,7 +23,7 @@ from lifecycle_app.limits import UPSTREAM_CALLS_MAX
 from tasks_app.errors import InvalidArgument, Unavailable, UpstreamFailed
 from tasks_app.ids import is_id
 from tasks_app.outbound import CallFault, CallResult, call_once
-from tasks_app.wire.strict_json import JsonNode, parse_document
+from tasks_app.wire.strict_json import JsonValue, parse_document
 
 Evidence = dict[str, Any]
 QUANTITY_DEFAULT = 1
@@ -152,7 +152,7 @@ def excerpt(body: bytes) -> str:
     return "".join(c if c.isprintable() else " " for c in text)[: limits.UPSTREAM_EXCERPT_LENGTH_MAX]
 
 
-def _object_of(answer: CallResult) -> JsonNode | None:
+def _object_of(answer: CallResult) -> JsonValue | None:
     if answer.fault is not None:
         return None
     try:
@@ -162,7 +162,7 @@ def _object_of(answer: CallResult) -> JsonNode | None:
     return document if document.kind == "object" else None
 
 
-def _document_about(gid: int, step: str, request: str, answer: CallResult) -> JsonNode:
+def _document_about(gid: int, step: str, request: str, answer: CallResult) -> JsonValue:
     document = _object_of(answer) if answer.status == 200 else None
     if document is None:
         raise _failed(step, _why_no_document(answer), evidence_of(request, answer))

@@ -1,7 +1,7 @@
 """Orbit's fixed limits, which are part of the public contract. Tunable values are settings."""
 
 # ruff: noqa: F403, F405
-from tasks_app.contract import cron, limits
+from tasks_app.contract import cron
 from tasks_app.contract.limits import *  # those that the SDK checks too
 
 MS_PER_DAY = 86_400_000
@@ -16,7 +16,6 @@ PROGRESS_EVENTS_PER_LEASE = 6  # the most events that one attempt's progress wri
 HORIZON_DAYS_MAX = 3_650  # how far ahead a task may be due or end
 AGED_STEP_SECONDS = 30  # the head start of one priority level under AGED
 
-RETRY_JITTER_RATIO = limits.JITTER_RATIO
 YIELD_JITTER_RATIO = 0.2  # of the delay after which a yielded task becomes visible again
 
 # -- Inquiries

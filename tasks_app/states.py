@@ -2,18 +2,12 @@
 
 from django.db import models
 
-
-class TaskState(models.TextChoices):
-    SCHEDULED = "SCHEDULED", "Scheduled"
-    READY = "READY", "Ready"
-    RESERVED = "RESERVED", "Reserved"
-    RUNNING = "RUNNING", "Running"
-    UNKNOWN = "UNKNOWN", "Unknown"
-    SUCCEEDED = "SUCCEEDED", "Succeeded"
-    FAILED = "FAILED", "Failed"
-    CANCELED = "CANCELED", "Canceled"
-    EXPIRED = "EXPIRED", "Expired"
-
+from tasks_app.contract.states import AttemptState as AttemptState
+from tasks_app.contract.states import EventType as EventType
+from tasks_app.contract.states import Policy as Policy
+from tasks_app.contract.states import RetryMode as RetryMode
+from tasks_app.contract.states import RetryPriority as RetryPriority
+from tasks_app.contract.states import TaskState as TaskState
 
 S = TaskState
 FINAL_STATES = frozenset({S.SUCCEEDED, S.FAILED, S.CANCELED, S.EXPIRED})
@@ -54,18 +48,6 @@ class Lane(models.IntegerChoices):
     BACK_OFF = 4, "back-off: waits for its next try"
 
 
-class AttemptState(models.TextChoices):
-    """An attempt is a start; a reservation that never started leaves no attempt."""
-
-    RUNNING = "RUNNING", "Running"
-    SUCCEEDED = "SUCCEEDED", "Succeeded"
-    FAILED = "FAILED", "Failed"
-    CANCELED = "CANCELED", "Canceled"
-    LOST = "LOST", "Lost"  # its lease ended without a report
-    UNKNOWN = "UNKNOWN", "Unknown"  # its worker reported that the outcome is unknown
-    WAITING = "WAITING", "Waiting"  # suspended until a time, a signal or the end of its children
-
-
 class WaitKind(models.TextChoices):
     SLEEP = "SLEEP", "Sleep"
     SIGNAL = "SIGNAL", "Signal"  # the timeout of a wait for the signal with the step's name
@@ -104,50 +86,11 @@ class Finding(models.TextChoices):
     UNDECIDED = "UNDECIDED", "undecided"
 
 
-class EventType(models.TextChoices):
-    ACCEPTED = "ACCEPTED"
-    STARTED = "STARTED"
-    PROGRESS = "PROGRESS"
-    YIELDED = "YIELDED"
-    RETRY_SCHEDULED = "RETRY_SCHEDULED"
-    CANCEL_REQUESTED = "CANCEL_REQUESTED"
-    SUCCEEDED = "SUCCEEDED"
-    FAILED = "FAILED"
-    CANCELED = "CANCELED"
-    EXPIRED = "EXPIRED"
-    UNKNOWN = "UNKNOWN"
-    RECONCILED = "RECONCILED"
-    REPLAYED = "REPLAYED"
-    DISMISSED = "DISMISSED"
-    STEP_BEGUN = "STEP_BEGUN"
-    STEP_DONE = "STEP_DONE"
-    STEP_UNDONE = "STEP_UNDONE"
-    SIGNALED = "SIGNALED"
-    WAITING = "WAITING"
-
-
 # These events do not increment the task's revision: they are frequent, and would make a cancel that names one conflict.
 EVENTS_WITHOUT_REVISION = frozenset(
     {EventType.YIELDED, EventType.PROGRESS, EventType.SIGNALED}
     | {EventType.STEP_BEGUN, EventType.STEP_DONE, EventType.STEP_UNDONE}
 )
-
-
-class Policy(models.TextChoices):
-    AGED = "AGED", "Aged"
-    STRICT = "STRICT", "Strict"
-
-
-class RetryMode(models.TextChoices):
-    NEVER = "NEVER", "Never"
-    SAFE = "SAFE", "Safe"  # The task is safe to repeat, even after a lost lease.
-    # Only when the task asks for it. It is stored as NEVER with a flag.
-    ON_REQUEST = "ON_REQUEST", "On request"
-
-
-class RetryPriority(models.TextChoices):
-    KEEP = "KEEP", "Keep"
-    LOWER = "LOWER", "Lower"  # A task's priority drops by one with each retry.
 
 
 class Action(models.TextChoices):

@@ -23,7 +23,7 @@ from lifecycle_app.limits import FRAME_BYTES_MAX, FRAME_HEADER_BYTES
 from lifecycle_app.states import AckResult, CommandAction, NodeStatus, StorageProtocol
 from tasks_app.contract.declarations import printable_fault
 from tasks_app.errors import InvalidArgument
-from tasks_app.wire.strict_json import JsonNode, parse_document, parse_leniently, storable
+from tasks_app.wire.strict_json import JsonValue, parse_document, parse_leniently, storable
 
 PROTOCOL_VERSION = 2
 RELIABLE_TASK_FEATURE = "reliable-task-v2"
@@ -107,7 +107,7 @@ def parse(frame: Frame) -> Identity | StorageProtocol | TaskReport:
     raise FrameRefused(f"frame type {int(frame.type)}: {rule}")
 
 
-def _document(body: bytes) -> JsonNode:
+def _document(body: bytes) -> JsonValue:
     """Parses a frame's JSON, leniently if an entry of a report is not strict.
 
     An entry may have a title or an error that was cut inside a character. Refusing it would block all the node's other
@@ -131,8 +131,8 @@ class _Members:
     `known` lists the names that the message defines, only so that other spellings of them can be rejected.
     """
 
-    def __init__(self, node: JsonNode, *known: str) -> None:
-        self._members = node.members()
+    def __init__(self, json_value: JsonValue, *known: str) -> None:
+        self._members = json_value.members()
         if unknown := self._members.keys() - known:
             spellings = {_spelling(key) for key in unknown}
             if misspelled := [name for name in known if _spelling(name) in spellings]:
@@ -142,20 +142,20 @@ class _Members:
         """Treats null as missing, because serialisers of other languages write unset members as null."""
         return key in self._members and self._members[key].kind != "null"
 
-    def node(self, key: str, kind: str, what: str, *, size_max: int | None = None) -> JsonNode:
-        node = self._members.get(key)
-        if node is None or node.kind != kind or (size_max is not None and node.size > size_max):
+    def member(self, key: str, kind: str, what: str, *, size_max: int | None = None) -> JsonValue:
+        json_value = self._members.get(key)
+        if json_value is None or json_value.kind != kind or (size_max is not None and json_value.size > size_max):
             raise _Invalid(f"{key} must be {what}")
-        return node
+        return json_value
 
     def text(self, key: str, length_max: int) -> str:
-        node = self._members.get(key)
-        if node is None or node.kind != "string" or len(node.text) > length_max:
+        json_value = self._members.get(key)
+        if json_value is None or json_value.kind != "string" or len(json_value.text) > length_max:
             raise _Invalid(f"{key} must be a string of at most {length_max} characters")
-        return node.text
+        return json_value.text
 
     def integer(self, key: str, minimum: int, maximum: int) -> int:
-        digits = self.node(key, "number", "an integer").raw
+        digits = self.member(key, "number", "an integer").raw
         if _INTEGER.fullmatch(digits) is None:
             raise _Invalid(f"{key} must be an integer")
         if not minimum <= int(digits) <= maximum:
@@ -167,7 +167,7 @@ def _spelling(name: str) -> str:
     return name.replace("_", "").replace("-", "").casefold()
 
 
-def _identity(document: JsonNode) -> Identity:
+def _identity(document: JsonValue) -> Identity:
     members = _Members(document, "name", "token")
     name = members.text("name", limits.STORAGE_NODE_NAME_LENGTH_MAX)
     if printable_fault(name, length_max=limits.STORAGE_NODE_NAME_LENGTH_MAX):
@@ -175,17 +175,17 @@ def _identity(document: JsonNode) -> Identity:
     return Identity(name, members.text("token", TOKEN_LENGTH_MAX) if members.has("token") else "")
 
 
-def _hello(document: JsonNode) -> StorageProtocol:
+def _hello(document: JsonValue) -> StorageProtocol:
     members = _Members(document, "protocolVersion", "features")
     version = members.integer("protocolVersion", 0, limits.REVISION_MAX)
-    features = members.node("features", "array", f"an array of at most {FEATURES_MAX} strings", size_max=FEATURES_MAX)
+    features = members.member("features", "array", f"an array of at most {FEATURES_MAX} strings", size_max=FEATURES_MAX)
     if any(feature.kind != "string" for feature in features.elements()):
         raise _Invalid("features must be strings")
     has_feature = any(feature.text == RELIABLE_TASK_FEATURE for feature in features.elements())
     return StorageProtocol.V2 if version >= PROTOCOL_VERSION and has_feature else StorageProtocol.LEGACY
 
 
-def _report(document: JsonNode) -> TaskReport:
+def _report(document: JsonValue) -> TaskReport:
     members = _Members(document, "reportId", "revision", "galleryTasks", "operationIds")
     report_id = members.text("reportId", limits.REPORT_ID_LENGTH_MAX)
     if not report_id or not report_id.isprintable():
@@ -195,7 +195,7 @@ def _report(document: JsonNode) -> TaskReport:
     return TaskReport(report_id, revision, tuple(_reported_task(entry, operation_ids) for entry in _entries(members)))
 
 
-def _legacy_status(document: JsonNode) -> TaskReport:
+def _legacy_status(document: JsonValue) -> TaskReport:
     tasks = []
     for entry in _entries(_Members(document, "galleryTasks")):
         if not entry.has("status"):
@@ -206,8 +206,8 @@ def _legacy_status(document: JsonNode) -> TaskReport:
 
 def _operation_ids(members: _Members) -> dict[int, str]:
     limit, operation_ids = limits.REPORT_TASKS_MAX, {}
-    node = members.node("operationIds", "object", f"an object of at most {limit} members", size_max=limit)
-    for key, value in node.members().items():
+    json_value = members.member("operationIds", "object", f"an object of at most {limit} members", size_max=limit)
+    for key, value in json_value.members().items():
         if _DECIMAL_GID.fullmatch(key) is None or int(key) > limits.GID_MAX:
             raise _Invalid("a key of operationIds is not a gid in decimal")
         if value.kind != "string" or len(value.text) > OPERATION_ID_LENGTH_MAX:
@@ -218,19 +218,19 @@ def _operation_ids(members: _Members) -> dict[int, str]:
 
 def _entries(members: _Members) -> Iterator[_Members]:
     limit = limits.REPORT_TASKS_MAX
-    entries = members.node("galleryTasks", "array", f"an array of at most {limit} entries", size_max=limit)
-    for node in entries.elements():
-        if node.kind != "object":
+    entries = members.member("galleryTasks", "array", f"an array of at most {limit} entries", size_max=limit)
+    for json_value in entries.elements():
+        if json_value.kind != "object":
             raise _Invalid("an entry of galleryTasks is not an object")
-        yield _Members(node, "gid", "status", "progress", "deleted", "error")
+        yield _Members(json_value, "gid", "status", "progress", "deleted", "error")
 
 
 def _reported_task(entry: _Members, operation_ids: dict[int, str]) -> ReportedTask:
     gid = entry.integer("gid", limits.GID_MIN, limits.GID_MAX)
     status = _status(entry) if entry.has("status") else None
     progress = entry.integer("progress", 0, 100) if entry.has("progress") else None
-    deleted = entry.has("deleted") and entry.node("deleted", "boolean", "a boolean").boolean
-    error = entry.node("error", "string", "a string").text if entry.has("error") else None
+    deleted = entry.has("deleted") and entry.member("deleted", "boolean", "a boolean").boolean
+    error = entry.member("error", "string", "a string").text if entry.has("error") else None
     # The text is stored as evidence, so what cannot be stored is replaced and its length is limited.
     error = error and storable(error)[: limits.NODE_ERROR_LENGTH_MAX]
     return ReportedTask(gid, status, progress, deleted, error, operation_ids.get(gid))
@@ -257,7 +257,7 @@ class FrameType(IntEnum):
     TASK_REPORT_ACK = 13
 
 
-_PARSERS: dict[FrameType, Callable[[JsonNode], Identity | StorageProtocol | TaskReport]] = {
+_PARSERS: dict[FrameType, Callable[[JsonValue], Identity | StorageProtocol | TaskReport]] = {
     FrameType.IDENTITY: _identity,
     FrameType.GALLERY_STATUS: _legacy_status,
     FrameType.PROTOCOL_HELLO: _hello,

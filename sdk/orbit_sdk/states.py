@@ -1,73 +1,21 @@
-"""Enums of states, events and other constants of the API; a test compares them with the server's."""
+"""Enums of states, events and other constants of the API."""
 
 from enum import StrEnum
 
 from orbit_sdk.contract import limits
-
-
-class TaskState(StrEnum):
-    SCHEDULED = "SCHEDULED"  # waits for a time or an event before it can be claimed
-    READY = "READY"  # due, and waits for a worker
-    RESERVED = "RESERVED"  # claimed for a worker, but not started
-    RUNNING = "RUNNING"
-    UNKNOWN = "UNKNOWN"  # not final: an operator must reconcile the outcome
-    SUCCEEDED = "SUCCEEDED"
-    FAILED = "FAILED"
-    CANCELED = "CANCELED"
-    EXPIRED = "EXPIRED"
-
+from orbit_sdk.contract.states import EventType as EventType
+from orbit_sdk.contract.states import Policy as Policy
+from orbit_sdk.contract.states import RetryMode as RetryMode
+from orbit_sdk.contract.states import RetryPriority as RetryPriority
+from orbit_sdk.contract.states import TaskState as TaskState
 
 ENDS = frozenset({TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELED, TaskState.EXPIRED})  # the final states
-
-
-class EventType(StrEnum):
-    ACCEPTED = "ACCEPTED"
-    STARTED = "STARTED"
-    PROGRESS = "PROGRESS"
-    YIELDED = "YIELDED"  # A reservation was given up for a more urgent task.
-    RETRY_SCHEDULED = "RETRY_SCHEDULED"
-    CANCEL_REQUESTED = "CANCEL_REQUESTED"
-    SUCCEEDED = "SUCCEEDED"
-    FAILED = "FAILED"
-    CANCELED = "CANCELED"
-    EXPIRED = "EXPIRED"
-    UNKNOWN = "UNKNOWN"
-    RECONCILED = "RECONCILED"
-    REPLAYED = "REPLAYED"
-    DISMISSED = "DISMISSED"  # An operator removed the failed task from the dead letters.
-    STEP_BEGUN = "STEP_BEGUN"
-    STEP_DONE = "STEP_DONE"
-    STEP_UNDONE = "STEP_UNDONE"
-    SIGNALED = "SIGNALED"
-    WAITING = "WAITING"
-
-
-class Policy(StrEnum):
-    """How priorities order the tasks of a namespace."""
-
-    AGED = "AGED"  # A higher priority is a head start, so a task that has waited long enough still goes first.
-    STRICT = "STRICT"  # A higher priority always goes first.
 
 
 PRIORITY_RANGES = {
     Policy.AGED: (limits.AGED_PRIORITY_MIN, limits.AGED_PRIORITY_MAX),
     Policy.STRICT: (limits.STRICT_PRIORITY_MIN, limits.STRICT_PRIORITY_MAX),
 }
-
-
-class RetryMode(StrEnum):
-    """When Orbit may run a task again by itself."""
-
-    NEVER = "NEVER"
-    SAFE = "SAFE"  # after a failure or a lost worker, because the task is safe to repeat
-    ON_REQUEST = "ON_REQUEST"  # only after a failure for which the task asks for a retry
-
-
-class RetryPriority(StrEnum):
-    """Whether a retry keeps a task's priority or lowers it by one, under the policy STRICT."""
-
-    KEEP = "KEEP"
-    LOWER = "LOWER"
 
 
 class BatchStatus(StrEnum):

@@ -48,7 +48,7 @@ from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import IdempotencyConflict, NotFound, RateLimited, Unauthenticated
 from tasks_app.models import ActorKind
 from tasks_app.rules.submission_request import check_idempotency_key
-from tasks_app.wire.strict_json import JsonNode, parse_document, read_message
+from tasks_app.wire.strict_json import JsonValue, parse_document, read_message
 
 T = TypeVar("T")
 M = TypeVar("M", bound=Message)
@@ -76,7 +76,7 @@ class Endpoint(APIView):
     operation: operation
     principal: Principal
     query: Query
-    document: JsonNode  # an absent optional body is an empty object
+    document: JsonValue  # an absent optional body is an empty object
     resolved: Mapping[str, str] | None = None  # the reference in the path and its task's ID, for the response
     _principal_is_cached = False
 
@@ -214,7 +214,7 @@ def _check_size(length: int, bytes_max: int) -> None:
         raise errors.PayloadTooLarge(f"the body is larger than {bytes_max} bytes", details=[detail])
 
 
-def _parse_body(request: HttpRequest, declared: operation, *, has_body: bool) -> JsonNode:
+def _parse_body(request: HttpRequest, declared: operation, *, has_body: bool) -> JsonValue:
     if not has_body:
         if declared.body:
             raise errors.InvalidArgument.field("", "the body is required and must not be empty")

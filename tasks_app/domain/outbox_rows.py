@@ -68,7 +68,7 @@ from tasks_app.models import Task
 from tasks_app.rules.submission_request import check_idempotency_key, digest
 from tasks_app.states import Action
 from tasks_app.wire.headers import read_traceparent
-from tasks_app.wire.strict_json import JsonNode, parse_document, read_message
+from tasks_app.wire.strict_json import JsonValue, parse_document, read_message
 
 BODY_DEPTH_MAX: Final = limits.JSON_DEPTH_MAX + limits.BATCH_ENVELOPE_LEVELS
 _Time = Annotated[int, between(0, rows.TIME_US_MAX)]
@@ -137,7 +137,7 @@ class Delivery:
 
     principal: Principal
     actor: Actor
-    document: JsonNode
+    document: JsonValue
     is_over: Callable[[], bool] = lambda: False
     reread: Callable[[], Principal] | None = None
     on_accept: OnAccept | None = None
@@ -145,21 +145,21 @@ class Delivery:
     def answers(self) -> list[Answer]:
         body = read_message(self.document, OutboxRows)
         correction = clock_correction(body.sent_at)
-        nodes = self.document.members()["rows"].elements()
+        json_values = self.document.members()["rows"].elements()
         answers: dict[int, Answer] = {}
         calls: dict[int, Submission] = {}
         commands: dict[int, _Command] = {}
         stopped: set[str | None] = set()  # the sequence keys of the calls that must be sent again
-        for index, node in enumerate(nodes):
+        for index, json_value in enumerate(json_values):
             try:
-                row = _read_row(node)
+                row = _read_row(json_value)
                 if not isinstance(row, _Call):
                     commands[index] = row
                     continue
-                submission = self._submission(row, node.members()["task"], body, correction)
+                submission = self._submission(row, json_value.members()["task"], body, correction)
             except OrbitError as error:
                 answers[index] = _answer_to(error)
-                if not answers[index].is_final and (task := node.members().get("task")):
+                if not answers[index].is_final and (task := json_value.members().get("task")):
                     stopped.add(sequence_key_in(task.raw))
             else:
                 # A call behind a stopped one of its sequence gets no answer here, and so is answered WAITING.
@@ -169,9 +169,9 @@ class Delivery:
         if commands:
             current = self if self.reread is None else replace(self, principal=self.reread())
             answers |= current._apply_commands(commands, body)
-        return [answers.get(index, Answer(Status.WAITING)) for index in range(len(nodes))]
+        return [answers.get(index, Answer(Status.WAITING)) for index in range(len(json_values))]
 
-    def _submission(self, row: _Call, task: JsonNode, body: OutboxRows, clock_correction: int) -> Submission:
+    def _submission(self, row: _Call, task: JsonValue, body: OutboxRows, clock_correction: int) -> Submission:
         key = check_idempotency_key([row.key])
         request, position = read_stored_task(task), row.position_in(body.outbox)
         return Submission(
@@ -316,13 +316,13 @@ class Delivery:
         return Answer(Status.DONE)
 
 
-def _read_row(node: JsonNode) -> _Call | _Command:
-    kind = node.members().get("kind") if node.kind == "object" else None
+def _read_row(json_value: JsonValue) -> _Call | _Command:
+    kind = json_value.members().get("kind") if json_value.kind == "object" else None
     if kind is None or kind.kind != "string":
-        raise InvalidArgument.field(node.path, "must be an object with a kind")
+        raise InvalidArgument.field(json_value.path, "must be an object with a kind")
     if kind.text not in _KINDS:
         raise InvalidArgument.field(kind.path, f"its value {rows.UNKNOWN_FIELD}")
-    return read_message(node, _KINDS[kind.text])
+    return read_message(json_value, _KINDS[kind.text])
 
 
 def _task_of_same_call(error: OrbitError) -> str | None:

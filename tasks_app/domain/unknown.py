@@ -20,6 +20,7 @@ from typing import Any, Final
 from django.db.models import Case, Exists, F, FilteredRelation, OuterRef, Q, When
 
 from tasks_app.contract.limits import NO_SUCH_TASK
+from tasks_app.contract.rulings import ATTEMPT_TIMEOUT, Report
 from tasks_app.contract.tag_index import NOT_ENDED
 from tasks_app.databases import crash_points
 from tasks_app.databases.index_hints import using_index, with_ids
@@ -36,7 +37,6 @@ from tasks_app.errors import FailedPrecondition, RevisionConflict, first_or_not_
 from tasks_app.instants import US_PER_SECOND, from_datetime
 from tasks_app.limits import INQUIRY_OVERDUE_SECONDS
 from tasks_app.models import Attempt, AuditEntry, Inquiry, Step, Task
-from tasks_app.rules.rulings import ATTEMPT_TIMEOUT, Report
 from tasks_app.states import AttemptState, Steps, StepState, TaskState
 
 PAGE_PATH: Final = "/admin/tasks_app/task/unknown/"  # Sent alerts link to it.

@@ -13,9 +13,9 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final, NamedTuple
 
+from tasks_app.contract.rulings import Report
 from tasks_app.errors import OrbitError
 from tasks_app.limits import STEP_PAGE_BYTES_MAX
-from tasks_app.rules.rulings import Report
 from tasks_app.states import InquiryKind, Policy, TaskState
 
 NO_TASK_ID: Final = ""  # the `task_id` until the connection fills it in

@@ -29,15 +29,22 @@ from tasks_app.contract.declarations import (
 )
 from tasks_app.contract.decoding import text_of
 from tasks_app.contract.outbox.rows import followed_wait_ms, remaining_wait_ms
+from tasks_app.contract.retries import NEVER, RetryPolicy
 from tasks_app.contract.task_fields import CONTINUE as CONTINUE
 from tasks_app.contract.task_fields import HALT, PAYLOAD_SIZE, TaskRequest
 from tasks_app.contract.task_fields import Debounce as Debounce
 from tasks_app.errors import InvalidArgument, OrbitError
 from tasks_app.ids import NO_ID
 from tasks_app.instants import US_PER_MS, parse_rfc3339
-from tasks_app.rules.retries import NEVER, RetryPolicy
 from tasks_app.states import Policy
-from tasks_app.wire.strict_json import JsonNode, canonical, canonical_of_plain, error_of, parse_document, read_structure
+from tasks_app.wire.strict_json import (
+    JsonValue,
+    canonical,
+    canonical_of_plain,
+    error_of,
+    parse_document,
+    read_structure,
+)
 
 _KEY: Final = re.compile(rf"[!-~]{{1,{limits.REQUEST_HEADER_KEY_LENGTH_MAX}}}")
 _KEY_RULE: Final = f"must be 1 to {limits.REQUEST_HEADER_KEY_LENGTH_MAX} printable ASCII characters without spaces"
@@ -70,11 +77,11 @@ class BatchRequest(Message):
     items: Annotated[list[BatchEntry], count(limits.BATCH_ITEMS_MIN, limits.BATCH_ITEMS_MAX)]
 
 
-def read_task(node: JsonNode) -> SubmitRequest:
-    return request_of(read_structure(node, TaskRequest), node.path, node.plain)
+def read_task(json_value: JsonValue) -> SubmitRequest:
+    return request_of(read_structure(json_value, TaskRequest), json_value.path, json_value.plain)
 
 
-def read_batch(document: JsonNode) -> list[tuple[str, SubmitRequest]]:
+def read_batch(document: JsonValue) -> list[tuple[str, SubmitRequest]]:
     requests: list[tuple[str, SubmitRequest]] = []
     index_by_key: dict[str, int] = {}
     for index, item in enumerate(read_structure(document, BatchRequest).items):
@@ -197,7 +204,9 @@ def call_of(request: SubmitRequest, policy: Policy) -> Call | None:
     members = parse_document(request.payload).members()
     if not is_call(members):
         return None
-    return Call.of(_normalized(request, policy), {name: canonical(node).decode() for name, node in members.items()})
+    return Call.of(
+        _normalized(request, policy), {name: canonical(json_value).decode() for name, json_value in members.items()}
+    )
 
 
 def digest_of_payload(payload: str) -> bytes:

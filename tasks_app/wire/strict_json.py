@@ -29,7 +29,7 @@ _SURROGATE_PAIR = re.compile(r"\\u[dD][89abAB][0-9a-fA-F]{2}\\u[dD][c-fC-F][0-9a
 _SURROGATE = re.compile(r"\\u[dD][89a-fA-F]")
 _UNSTORABLE = re.compile("[\0\ud800-\udfff]")
 _PLAIN_KEY_AND_COLON = re.compile(r'"([A-Za-z0-9_]{1,64})"[ \t\n\r]*:[ \t\n\r]*', re.ASCII)
-_EAGER_ROOT_MEMBERS_MAX = 64  # A root object with more members gets its nodes only on demand. See `_read`.
+_EAGER_ROOT_MEMBERS_MAX = 64  # A root object with more members reads them only on demand. See `_read`.
 
 _KINDS = {'"': "string", "{": "object", "[": "array", "t": "boolean", "f": "boolean", "n": "null"}
 
@@ -71,14 +71,14 @@ _scan_string: Callable[[str, int, bool], tuple[str, int]] = json.decoder.scanstr
 _encode_sorted = json.JSONEncoder(sort_keys=True, separators=(",", ":")).encode
 
 
-class JsonNode:
+class JsonValue:
     """One value of a document: its kind, its exact text, its path, and its members or elements on demand."""
 
     __slots__ = ("_end", "_members", "_start", "_text", "_value", "path")
 
     def __init__(self, text: str, start: int, end: int, value: Any, path: str) -> None:
         self._text, self._start, self._end, self._value, self.path = text, start, end, value, path
-        self._members: dict[str, JsonNode] | None = None
+        self._members: dict[str, JsonValue] | None = None
 
     @property
     def kind(self) -> str:
@@ -108,8 +108,8 @@ class JsonNode:
         self._require("boolean")
         return self._value is True
 
-    def members(self, *, count_max: int | None = None) -> dict[str, JsonNode]:
-        """This creates a node per member. With more than `count_max`, it raises InvalidArgument instead."""
+    def members(self, *, count_max: int | None = None) -> dict[str, JsonValue]:
+        """This creates an object per member. With more than `count_max`, it raises InvalidArgument instead."""
         self._require("object")
         if self._members is None:
             found = _members(self._text, self._start, self.path, self._value)
@@ -122,8 +122,8 @@ class JsonNode:
                 raise InvalidArgument.field(self.path, str(fault)) from None
         return self._members
 
-    def elements(self) -> list[JsonNode]:
-        """This creates a node per element, so check `size` first."""
+    def elements(self) -> list[JsonValue]:
+        """This creates an object per element, so check `size` first."""
         self._require("array")
         return _elements(self._text, self._start, self.path, self._value)
 
@@ -132,7 +132,7 @@ class JsonNode:
             raise TypeError(f"{self.path or 'the document'} is of kind {self.kind}, not {kind}")
 
 
-def parse_document(body: bytes | str, *, depth_max: int = JSON_DEPTH_MAX) -> JsonNode:
+def parse_document(body: bytes | str, *, depth_max: int = JSON_DEPTH_MAX) -> JsonValue:
     """Parses all of `body` as one JSON value. Raises InvalidArgument. A `str` is a frame that is already decoded."""
     text = _decode(body, depth_max)
     start = _after_white_space(text, 0)
@@ -143,13 +143,13 @@ def parse_document(body: bytes | str, *, depth_max: int = JSON_DEPTH_MAX) -> Jso
     if is_too_deep(text, depth_max):
         path = _path_at(text, len(text), depth_max)
         raise InvalidArgument.field(path, f"must not be nested deeper than {depth_max} levels", limit=depth_max)
-    node = _read(text, start, depth_max)
-    _check_end(text, node._end)
-    return node
+    json_value = _read(text, start, depth_max)
+    _check_end(text, json_value._end)
+    return json_value
 
 
 def is_strict(text: str) -> bool:
-    """Whether `parse_document` accepts the text. It is faster, because it builds no nodes and locates no fault."""
+    """Whether `parse_document` accepts the text. It is faster, because it builds no objects and locates no fault."""
     try:
         text.encode()  # This raises for a surrogate that is not escaped.
         if is_too_deep(text, JSON_DEPTH_MAX) or _lone_surrogate_at(text) is not None:
@@ -160,7 +160,7 @@ def is_strict(text: str) -> bool:
     return _after_white_space(text, end) == len(text)
 
 
-def parse_leniently(body: bytes | str, *, depth_max: int = JSON_DEPTH_MAX) -> JsonNode:
+def parse_leniently(body: bytes | str, *, depth_max: int = JSON_DEPTH_MAX) -> JsonValue:
     """Parses a document of which `parse_document` refuses some part, so that the caller can still use the other parts.
 
     It accepts lone surrogates, `NaN` and any depth. A duplicate key raises only when its object's members are read.
@@ -175,12 +175,12 @@ def parse_leniently(body: bytes | str, *, depth_max: int = JSON_DEPTH_MAX) -> Js
     except json.JSONDecodeError as fault:
         raise _syntax_error(fault) from None
     _check_end(text, end)
-    return JsonNode(text, start, end, value, "")
+    return JsonValue(text, start, end, value, "")
 
 
-def canonical(node: JsonNode) -> bytes:
+def canonical(json_value: JsonValue) -> bytes:
     """Returns a form for digests that is equal exactly for equivalent values. `1` differs from `"1"` and `1.0`."""
-    return canonical_of_plain(node.plain)
+    return canonical_of_plain(json_value.plain)
 
 
 def canonical_of_plain(value: Any) -> bytes:
@@ -228,8 +228,8 @@ def _syntax_error(fault: json.JSONDecodeError) -> InvalidArgument:
     return InvalidArgument.field("", f"is not valid JSON (line {fault.lineno}, column {fault.colno}): {fault.msg}")
 
 
-def _read(text: str, start: int, depth_max: int) -> JsonNode:
-    """Parses the root value. An object's member nodes are built in the same pass, because callers will ask for them.
+def _read(text: str, start: int, depth_max: int) -> JsonValue:
+    """Parses the root value. An object's members are built in the same pass, because callers will ask for them.
 
     An object with more members than any of Orbit's messages is user data, and is scanned as one value.
     """
@@ -237,7 +237,7 @@ def _read(text: str, start: int, depth_max: int) -> JsonNode:
         members = _parse_root_members(text, start) if text[start] == "{" else None
         if members is None:
             value, end = _value_at(text, start)
-            return JsonNode(text, start, end, value, "")
+            return JsonValue(text, start, end, value, "")
     except json.JSONDecodeError as fault:
         raise _syntax_error(fault) from None
     except _DuplicateKey as fault:
@@ -247,13 +247,13 @@ def _read(text: str, start: int, depth_max: int) -> JsonNode:
         raise InvalidArgument.field(Outline(text).path_of_constant(depth_max), str(fault)) from None
     last_end = next(reversed(members.values()))._end if members else start + 1
     value = {key: child._value for key, child in members.items()}
-    node = JsonNode(text, start, _after_white_space(text, last_end) + 1, value, "")
-    node._members = members
-    return node
+    json_value = JsonValue(text, start, _after_white_space(text, last_end) + 1, value, "")
+    json_value._members = members
+    return json_value
 
 
-def _parse_root_members(text: str, start: int) -> dict[str, JsonNode] | None:
-    pairs: list[tuple[str, JsonNode]] = []
+def _parse_root_members(text: str, start: int) -> dict[str, JsonValue] | None:
+    pairs: list[tuple[str, JsonValue]] = []
     for pair in _members(text, start, path="", values=None):
         pairs.append(pair)
         if len(pairs) > _EAGER_ROOT_MEMBERS_MAX:
@@ -268,8 +268,8 @@ def _value_at(text: str, at: int) -> tuple[Any, int]:
         raise json.JSONDecodeError("Expecting value", text, stop.value) from None
 
 
-def _members(text: str, start: int, path: str, values: dict[str, Any] | None) -> Iterator[tuple[str, JsonNode]]:
-    """Yields a node for each member of the object at `start`. If its `values` are known, they are not parsed again."""
+def _members(text: str, start: int, path: str, values: dict[str, Any] | None) -> Iterator[tuple[str, JsonValue]]:
+    """Yields each member of the object at `start`. If its `values` are known, they are not parsed again."""
     at = _after_white_space(text, start + 1)
     if text[at : at + 1] == "}":
         return
@@ -284,7 +284,7 @@ def _members(text: str, start: int, path: str, values: dict[str, Any] | None) ->
             value, end = _value_at(text, at)
         else:
             value, end = values[key], _skip(text, at)[1]
-        yield key, JsonNode(text, at, end, value, member_path)
+        yield key, JsonValue(text, at, end, value, member_path)
         at = _after_white_space(text, end)
         if text[at : at + 1] == "}":
             return
@@ -303,15 +303,15 @@ def _key_and_colon(text: str, at: int) -> tuple[str, int]:
     return key, _after_white_space(text, at + 1)
 
 
-def _elements(text: str, start: int, path: str, values: list[Any]) -> list[JsonNode]:
-    nodes: list[JsonNode] = []
+def _elements(text: str, start: int, path: str, values: list[Any]) -> list[JsonValue]:
+    json_values: list[JsonValue] = []
     at = start
     for index, value in enumerate(values):
         at = _after_white_space(text, at + 1)
         end = _skip(text, at)[1]
-        nodes.append(JsonNode(text, at, end, value, f"{path}[{index}]"))
+        json_values.append(JsonValue(text, at, end, value, f"{path}[{index}]"))
         at = _after_white_space(text, end)
-    return nodes
+    return json_values
 
 
 def _after_white_space(text: str, at: int) -> int:
@@ -335,17 +335,17 @@ def _index_of_faulty_object(text: str, start: int) -> int:
     return list(map(eq, key_counts, map(len, objects), strict=True)).index(False)
 
 
-def read_structure[T](node: JsonNode, declaration: type[T]) -> T:
-    """Returns the node as the declared type, without checking its values. Raises InvalidArgument."""
+def read_structure[T](json_value: JsonValue, declaration: type[T]) -> T:
+    """Returns the value as the declared type, without checking its values. Raises InvalidArgument."""
     try:
-        return decode(node.raw, declaration, node.path)
+        return decode(json_value.raw, declaration, json_value.path)
     except Malformed as error:
         raise refusal([fault.detail() for fault in error.faults]) from None
 
 
-def read_message[M: Message](node: JsonNode, declaration: type[M]) -> M:
-    message = read_structure(node, declaration)
-    if error := error_of(value_faults(message, node.path)):
+def read_message[M: Message](json_value: JsonValue, declaration: type[M]) -> M:
+    message = read_structure(json_value, declaration)
+    if error := error_of(value_faults(message, json_value.path)):
         raise error
     return message
 

@@ -2,7 +2,6 @@
 
 import ast
 import inspect
-from enum import Enum
 from pathlib import Path
 from typing import Any
 
@@ -41,13 +40,6 @@ def test_limits_have_the_servers_values() -> None:
     mine = {name: value for name, value in vars(limits).items() if name.isupper()}
 
     assert mine == {name: getattr(server_limits, name) for name in mine}
-
-
-@pytest.mark.parametrize("name", ["TaskState", "EventType", "Policy", "RetryMode", "RetryPriority"])
-def test_words_are_the_servers(name: str) -> None:
-    mirror: type[Enum] = getattr(states, name)
-
-    assert [word.value for word in mirror] == list(getattr(server_states, name).values)
 
 
 def test_ends_are_the_servers() -> None:

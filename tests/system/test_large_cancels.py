@@ -13,12 +13,12 @@ from orbit_sdk.contrib.django.outbox import entries, tag_cancels
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.relay.relay import Relay
 from orbit_sdk.tasks.reading import TaskReader
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.core.ledger.transitions import Ledger
 from tasks_app.domain.workflows import trees
 from tasks_app.domain.workflows.children import ParentWaker
 from tasks_app.models import Event, Namespace, Task
-from tasks_app.rules.rulings import Report
 from tests.support.admin.bulk import drawn, run_operations
 from tests.support.sdk.in_process import client_of
 from tests.support.sdk.relays import collected_database

@@ -16,6 +16,8 @@ from django.db import connection
 from msgspec import structs
 
 from tasks_app import ids
+from tasks_app.contract.retries import NEVER, RetryPolicy
+from tasks_app.contract.rulings import Report
 from tasks_app.databases.dialect import insert_statement
 from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain.audit import SYSTEM
@@ -49,8 +51,6 @@ from tasks_app.rules.attempt_items import (
     StepItem,
     Wait,
 )
-from tasks_app.rules.retries import NEVER, RetryPolicy
-from tasks_app.rules.rulings import Report
 from tasks_app.rules.submission_request import SubmitRequest, digest
 from tasks_app.states import WAITING, Action, Policy, TaskState
 

@@ -6,6 +6,7 @@ import pytest
 from django.apps import apps
 from django.db import connection
 
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.controls import replays
 from tasks_app.domain.core.reconciliation import Decision
@@ -13,7 +14,6 @@ from tasks_app.domain.queries import event_feed
 from tasks_app.domain.upkeep import checks
 from tasks_app.domain.upkeep.rechecks import recheck_sequences
 from tasks_app.models import CountPart, Ending, Erasure, Node, Queue, Task, TaskTag
-from tasks_app.rules.rulings import Report
 from tasks_app.rules.submission_request import Debounce
 from tasks_app.states import TaskState
 from tests.support.domain.consistency import assert_sound

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from tasks_app.contract.rulings import Report
 from tasks_app.rules.attempt_items import Answer, FinishItem, RenewItem, Result
-from tasks_app.rules.rulings import Report
 from tasks_app.runtime.overload import Load
 from tasks_app.states import TaskState
 from tests.tasks_app import factories as f

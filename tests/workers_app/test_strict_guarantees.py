@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 from django.conf import settings
 
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.core.claims import yields
 from tasks_app.domain.core.claims.claims import EmptyReason, Offer
 from tasks_app.rules.attempt_items import Answer
-from tasks_app.rules.rulings import Report
 from tasks_app.states import Lane, TaskState
 from tests.support.server import ROOT
 from tests.tasks_app import factories as f

@@ -13,14 +13,14 @@ from django.conf import settings as django_settings
 from hypothesis import HealthCheck, settings
 from hypothesis.stateful import run_state_machine_as_test
 
+from tasks_app.contract.retries import RetryPolicy
+from tasks_app.contract.rulings import Report
 from tasks_app.databases.transactions import reading
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.core.claims import claims, yields
 from tasks_app.domain.core.claims.values import Offer
 from tasks_app.domain.tenants import queues
 from tasks_app.rules.attempt_items import Answer
-from tasks_app.rules.retries import RetryPolicy
-from tasks_app.rules.rulings import Report
 from tasks_app.states import Lane, TaskState
 from tests.support.fixtures import empty_tables
 from tests.support.workers.strict_model import PureMachine

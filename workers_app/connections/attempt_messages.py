@@ -13,6 +13,7 @@ from functools import partial
 
 from django.conf import settings
 
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.inquiries import answering
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import US_PER_MS
@@ -31,7 +32,6 @@ from tasks_app.rules.attempt_items import (
     StartItem,
     StepItem,
 )
-from tasks_app.rules.rulings import Report
 from tasks_app.runtime.overload import Load
 from workers_app import telemetry
 from workers_app.connections.commit_queues import CommitQueue, CommitQueues, fetch_steps

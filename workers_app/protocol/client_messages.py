@@ -22,6 +22,7 @@ from msgspec import structs
 from tasks_app.contract import worker_frames as frames
 from tasks_app.contract.declarations import ID_PATTERN, Fault, Message, range_fault, value_faults
 from tasks_app.contract.decoding import Malformed, decode, text_of
+from tasks_app.contract.rulings import Report
 from tasks_app.contract.version import VERSION
 from tasks_app.contract.worker_frames import SUBPROTOCOL as SUBPROTOCOL
 from tasks_app.contract.worker_frames import Drain as Drain
@@ -48,9 +49,16 @@ from tasks_app.rules.attempt_items import (
     Wait,
 )
 from tasks_app.rules.inquiries import Call, Reply
-from tasks_app.rules.rulings import Report
 from tasks_app.states import Finding, Policy
-from tasks_app.wire.strict_json import JsonNode, error_of, is_strict, parse_document, parse_leniently, refusal, storable
+from tasks_app.wire.strict_json import (
+    JsonValue,
+    error_of,
+    is_strict,
+    parse_document,
+    parse_leniently,
+    refusal,
+    storable,
+)
 from workers_app.protocol.closing import ProtocolError
 
 T = TypeVar("T")
@@ -163,7 +171,7 @@ def parse_damaged(text: str) -> ClientMessage:
         raise ProtocolError(refusal([fault.detail() for fault in error.faults]).message, seq=seq) from None
 
 
-def _readable_seq(root: JsonNode) -> int | None:
+def _readable_seq(root: JsonValue) -> int | None:
     member = _members_of(root).get("seq")
     seq = int(member.raw) if member is not None and _POSITIVE_INTEGER.fullmatch(member.raw) else 0
     return seq if 1 <= seq <= frames.SEQ_MAX else None
@@ -310,7 +318,7 @@ def _error(sent: frames.ErrorReport | None) -> ErrorReport | None:
     return None if sent is None else ErrorReport(sent.code, sent.message, text_of(sent.details))
 
 
-def read_damaged(root: JsonNode) -> tuple[frames.WorkerMessage, dict[int, Fault]]:
+def read_damaged(root: JsonValue) -> tuple[frames.WorkerMessage, dict[int, Fault]]:
     """Returns the message, and the faults of its stand-ins by index."""
     members = _members_of(root)
     kind, items = _word(members.get("type")), members.get("items")
@@ -326,7 +334,7 @@ def read_damaged(root: JsonNode) -> tuple[frames.WorkerMessage, dict[int, Fault]
     return decode(text, frames.WorkerMessage), faults  # type: ignore[arg-type]
 
 
-def _repaired(item: JsonNode, declaration: Any, *, levels: int) -> tuple[str, Fault | None]:
+def _repaired(item: JsonValue, declaration: Any, *, levels: int) -> tuple[str, Fault | None]:
     """Returns the item's text if its data is sound, and otherwise its stand-in and the fault."""
     members = _members_of(item)
     variants: tuple[type[Message], ...] = get_args(declaration) or (declaration,)
@@ -362,20 +370,20 @@ def _first_fault(variant: type[Message], texts: Mapping[str, str], *, depth_max:
     return None
 
 
-def _has_tag_of(variant: type[Message], members: Mapping[str, JsonNode]) -> bool:
+def _has_tag_of(variant: type[Message], members: Mapping[str, JsonValue]) -> bool:
     tagging = variant.__struct_config__
     return tagging.tag_field is None or _word(members.get(tagging.tag_field)) == tagging.tag
 
 
-def _members_of(node: JsonNode) -> dict[str, JsonNode]:
-    return node.members(count_max=_MEMBERS_MAX) if node.kind == "object" else {}
+def _members_of(json_value: JsonValue) -> dict[str, JsonValue]:
+    return json_value.members(count_max=_MEMBERS_MAX) if json_value.kind == "object" else {}
 
 
-def _word(node: JsonNode | None) -> str:
-    return node.text if node is not None and node.kind == "string" else ""
+def _word(json_value: JsonValue | None) -> str:
+    return json_value.text if json_value is not None and json_value.kind == "string" else ""
 
 
-def _texts(members: Mapping[str, JsonNode]) -> dict[str, str]:
+def _texts(members: Mapping[str, JsonValue]) -> dict[str, str]:
     return {name: member.raw for name, member in members.items()}
 
 

@@ -14,12 +14,12 @@ from lifecycle_app.domain import delivery, metering
 from lifecycle_app.models import LifecycleTask, StorageNode
 from tasks_app.api.description.openapi import EXAMPLES, YOUR_ID
 from tasks_app.api.views.docs_views import full_document
+from tasks_app.contract.rulings import Report
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.reports import statistics
 from tasks_app.instants import to_datetime
 from tasks_app.limits import LIST_SCAN_ROWS
 from tasks_app.models import Namespace, Task
-from tasks_app.rules.rulings import Report
 from tasks_app.states import UNFINISHED, TaskState
 from tests.tasks_app import factories
 from tests.tasks_app.factories import Tenant

@@ -11,14 +11,14 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from orbit_sdk.client.repeating import FIRST_DELAY_SECONDS, LONGEST_DELAY_SECONDS, jittered
+from orbit_sdk.client.same_calls import earlier_task, with_aliases
 from orbit_sdk.contract.calls import OPTIONS
 from orbit_sdk.contract.idempotency_keys import new_direct_key, new_outbox_key
-from orbit_sdk.contract.limits import ALIASES_MAX, BATCH_BODY_BYTES_MAX, BATCH_ITEMS_MAX, PAYLOAD_BYTES_MAX
+from orbit_sdk.contract.limits import BATCH_BODY_BYTES_MAX, BATCH_ITEMS_MAX, PAYLOAD_BYTES_MAX
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode
-from orbit_sdk.encoding.typed_json import read
 from orbit_sdk.errors import Exhausted, IdempotencyConflict, InvalidRequest, OrbitError
 from orbit_sdk.models import attempt_scope, workflow_calls
-from orbit_sdk.models.tasks import Accepted, Receipt, SubmitTask
+from orbit_sdk.models.tasks import Accepted, SubmitTask
 from orbit_sdk.tasks.options import MEMBER_BY_OPTION, TaskOptions
 from orbit_sdk.tasks.parameters import Parameters
 lazy from orbit_sdk.client.blocking import OrbitClient
@@ -297,15 +297,3 @@ class Definition(NamedTuple):
         set_by_call = {_MEMBERS.get(name, name) for name in self.overridden}
         set_by_definition = set(OPTIONS) - set_by_call
         return all(_MEMBERS.get(name, name) in set_by_definition for name in different)
-
-
-def with_aliases(task: SubmitTask, aliases: Sequence[str]) -> SubmitTask:
-    return replace(task, aliases=tuple(aliases[:ALIASES_MAX])) if aliases else task
-
-
-def earlier_task(conflict: IdempotencyConflict) -> Accepted:
-    """Return the receipt in a conflict that says `same_call`."""
-    members = {member: conflict.detail(member) for member in ("task_id", "queue_id", "created_at")}
-    # Every task has revision 1 when it is accepted.
-    receipt = read(Receipt, {**members, "revision": "1", "deduplicated": True}, "details")
-    return Accepted(receipt, None, conflict.request_id or "")

@@ -2,7 +2,9 @@
 
 from datetime import UTC, datetime, timedelta
 
-from orbit_sdk.contract.limits import JITTER_RATIO, jitter_of
+from orbit_sdk.contract.limits import jitter_of
+from orbit_sdk.contract.retries import RetryPolicy, backoff_ms
+from orbit_sdk.contract.task_fields import Retry
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.states import RetryMode
 from orbit_sdk.tasks.reading import TaskReader
@@ -38,7 +40,5 @@ def _backoff_ms(client: OrbitClient, task: Task, ctx: Context) -> float:
     """Compute the delay that Orbit will choose before the next attempt. Attempts that waited are not failures."""
     attempts = TaskReader(client).attempts(task.task_id) if ctx.attempt > 1 else []
     failures = ctx.attempt - sum(attempt.state == "WAITING" for attempt in attempts)
-    retry = task.retry
-    delay_ms: int = min(retry["initial_backoff_ms"] * retry["multiplier"] ** (failures - 1), retry["max_backoff_ms"])
     # `jitter_of` derives the same number from 0 to 1 as the server does.
-    return delay_ms * (1 + JITTER_RATIO * (2 * jitter_of(ctx.attempt_id) - 1))
+    return backoff_ms(RetryPolicy.of(Retry(**task.retry)), failures, jitter_of(ctx.attempt_id))

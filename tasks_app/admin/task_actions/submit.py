@@ -26,11 +26,11 @@ from tasks_app.admin.task_actions.task_forms import (
     sentences,
     suggest_handlers,
 )
+from tasks_app.contract.retries import NEVER, RetryPolicy
 from tasks_app.domain.core.submission.submission import Submission, accept
 from tasks_app.domain.operators.rights import Operator, Right, allowed
 from tasks_app.errors import InvalidArgument
 from tasks_app.models import Handler, Queue
-from tasks_app.rules.retries import NEVER, RetryPolicy
 from tasks_app.rules.submission_request import Debounce, SubmitRequest, check_idempotency_key, digest
 from tasks_app.states import RetryMode
 

@@ -8,9 +8,9 @@ import shlex
 from typing import Any
 
 from tasks_app.contract.limits import decode_tags
+from tasks_app.contract.retries import mode_of
 from tasks_app.contract.task_fields import stored_options
 from tasks_app.models import Task
-from tasks_app.rules.retries import mode_of
 from tasks_app.states import RetryMode
 
 

@@ -12,10 +12,10 @@ from django.utils.translation import gettext_lazy as _
 
 from tasks_app.admin.display.columns import EMPTY, shortened
 from tasks_app.admin.task_actions.task_forms import is_dead_letter
+from tasks_app.contract.rulings import WORKER_LOST
 from tasks_app.domain.sequences.sequences import is_behind
 from tasks_app.instants import duration_text, from_datetime
 from tasks_app.models import Attempt, Task
-from tasks_app.rules.rulings import WORKER_LOST
 from tasks_app.states import AttemptState, TaskState
 
 ERROR_SHOWN_MAX = 160

@@ -37,7 +37,7 @@ from tasks_app.instants import format_rfc3339
 from tasks_app.models import Attempt, Event, Plan, PlanFiring, PlanVersion, Queue, Step, Task
 from tasks_app.rules.submission_request import CONTINUE
 from tasks_app.states import Action, Policy, StepState, TaskState
-from tasks_app.wire.strict_json import JsonNode, parse_document
+from tasks_app.wire.strict_json import JsonValue, parse_document
 
 # The members of a wait reason's `detail` that list task IDs.
 _LISTS_OF_TASKS = ("holders", "unknown_children")
@@ -68,7 +68,7 @@ def _computed(task: TaskView, policy: Policy) -> Document:
     }
 
 
-def _error_summary(error: JsonNode) -> Document:
+def _error_summary(error: JsonValue) -> Document:
     members = error.members()
     summary: Document = {name: RawJson(members[name].raw) for name in ("code", "message") if name in members}
     if "cause" in members:
@@ -286,8 +286,8 @@ def _with_readable_definition(principal: Principal, document: Document, raw: str
     if principal.may(Action.PLANS_READ):
         return document
     members = parse_document(raw).members()
-    definition: Document = {name: RawJson(node.raw) for name, node in members.items()}
-    task_members = {name: RawJson(node.raw) for name, node in members["task"].members().items()}
+    definition: Document = {name: RawJson(json_value.raw) for name, json_value in members.items()}
+    task_members = {name: RawJson(json_value.raw) for name, json_value in members["task"].members().items()}
     definition["task"] = {**task_members, "payload": None}
     return {**document, "definition": definition, "contents_hidden": True}
 

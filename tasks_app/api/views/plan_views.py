@@ -43,7 +43,7 @@ from tasks_app.domain.plans.task_history import DeclaredTask
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.states import Action
 from tasks_app.wire.json_schema import BOOLEAN, page, ref, response_object
-from tasks_app.wire.strict_json import JsonNode, read_structure
+from tasks_app.wire.strict_json import JsonValue, read_structure
 
 _PLAN: Final = response_object(plan=ref("Plan"))
 
@@ -122,7 +122,7 @@ class PlanSyncRequest(Message):
     stopping: bool = False  # True in the last request of a worker, which changes no plan
 
 
-def _definition(principal: Principal, holder: JsonNode) -> PlanDefinition:
+def _definition(principal: Principal, holder: JsonValue) -> PlanDefinition:
     return with_queue_id(principal, read_definition(holder.members()["definition"]))
 
 
@@ -230,9 +230,10 @@ class PlansSync(Endpoint):
         # This checks only the structure, and the domain checks the values. One bad refresh must not fail the sync of
         # the other plans.
         body = read_structure(self.document, PlanSyncRequest)
-        nodes = self.document.members()["plans"].elements()
+        json_values = self.document.members()["plans"].elements()
         declared = [
-            (plan.name, _definition(self.principal, node)) for plan, node in zip(body.plans, nodes, strict=True)
+            (plan.name, _definition(self.principal, json_value))
+            for plan, json_value in zip(body.plans, json_values, strict=True)
         ]
         if body.stopping:
             synced = syncing.withdraw(self.principal, body.worker_id)

@@ -16,6 +16,7 @@ from django.db.models import Exists, OuterRef, Q
 
 from tasks_app import errors
 from tasks_app.contract.limits import NO_SUCH_TASK, SKIPPING_NEEDS_STEPS, decode_tags
+from tasks_app.contract.retries import NEVER, RetryPolicy, mode_of
 from tasks_app.contract.task_fields import stored_options
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import (
@@ -53,7 +54,6 @@ from tasks_app.limits import (
     RETRY_ATTEMPTS_MAX,
 )
 from tasks_app.models import Attempt, Child, Operation, Step, StoppedWorkflow, Task, Wait
-from tasks_app.rules.retries import NEVER, RetryPolicy, mode_of
 from tasks_app.rules.submission_request import CONTINUE, SubmitRequest, priority_range, unique_key_after_edit
 from tasks_app.states import FINAL_STATES, NOT_STARTED, REPLAYABLE, Action, EventType, RetryMode, Steps, TaskState
 

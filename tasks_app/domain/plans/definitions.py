@@ -27,7 +27,7 @@ from tasks_app.errors import InvalidArgument
 from tasks_app.limits import CATCH_UP_LIMIT_DEFAULT, CATCH_UP_LIMIT_MAX
 from tasks_app.rules.submission_request import SubmitRequest, request_of, semantic_fault, time_fault
 from tasks_app.states import Policy
-from tasks_app.wire.strict_json import JsonNode, error_of, parse_document, read_structure
+from tasks_app.wire.strict_json import JsonValue, error_of, parse_document, read_structure
 
 # The members of a submission that a plan's task must not have. `available_at` and `debounce` would set the start time,
 # which is the schedule's job. The parent's members and `restore_token` come from one run of another task, which a plan
@@ -111,18 +111,20 @@ class PlanDefinition:
         )
 
 
-def read_definition(node: JsonNode) -> PlanDefinition:
-    sent = read_structure(node, Definition)
-    if set(node.plain["schedule"]) not in ({"cron", "timezone"}, {"interval_ms"}):
-        raise InvalidArgument.field(child_path(node.path, "schedule"), "must have cron and timezone, or interval_ms")
+def read_definition(json_value: JsonValue) -> PlanDefinition:
+    sent = read_structure(json_value, Definition)
+    if set(json_value.plain["schedule"]) not in ({"cron", "timezone"}, {"interval_ms"}):
+        raise InvalidArgument.field(
+            child_path(json_value.path, "schedule"), "must have cron and timezone, or interval_ms"
+        )
     return PlanDefinition(
-        raw=node.raw,
-        path=node.path,
+        raw=json_value.raw,
+        path=json_value.path,
         **structs.asdict(sent.schedule),
         misfire=sent.misfire,
         catch_up_limit=sent.catch_up_limit,
         overlap=sent.overlap,
-        task=request_of(sent.task, child_path(node.path, "task"), node.plain["task"]),
+        task=request_of(sent.task, child_path(json_value.path, "task"), json_value.plain["task"]),
     )
 
 
@@ -131,7 +133,9 @@ def stored_definition(raw: str) -> PlanDefinition:
 
 
 def task_members(definition: PlanDefinition) -> dict[str, str]:
-    return {name: node.raw for name, node in parse_document(definition.raw).members()["task"].members().items()}
+    return {
+        name: json_value.raw for name, json_value in parse_document(definition.raw).members()["task"].members().items()
+    }
 
 
 def with_task_members(definition: PlanDefinition, changes: Mapping[str, str | None]) -> PlanDefinition:
@@ -139,7 +143,7 @@ def with_task_members(definition: PlanDefinition, changes: Mapping[str, str | No
 
     The other members keep their text, so that the numbers in a payload keep every digit.
     """
-    members = {name: node.raw for name, node in parse_document(definition.raw).members().items()}
+    members = {name: json_value.raw for name, json_value in parse_document(definition.raw).members().items()}
     members["task"] = _object_text({**task_members(definition), **changes})
     return stored_definition(_object_text(members))
 

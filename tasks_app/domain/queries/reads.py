@@ -8,12 +8,12 @@ from dataclasses import dataclass, fields
 from typing import Any, Final
 
 from tasks_app.contract.limits import NO_SUCH_TASK, decode_tags
+from tasks_app.contract.retries import RetryPolicy, mode_of
 from tasks_app.databases.dialect import placeholders
 from tasks_app.databases.transactions import Tx, reading
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import NotFound
 from tasks_app.rules.restores import token_after_ending
-from tasks_app.rules.retries import RetryPolicy, mode_of
 from tasks_app.states import TaskState
 
 

@@ -26,6 +26,7 @@ from django.conf import settings
 from tasks_app import instants
 from tasks_app.contract import celery_calls
 from tasks_app.contract.idempotency_keys import is_direct_key, label_of
+from tasks_app.contract.retries import RetryPolicy, backoff_ms
 from tasks_app.databases import crash_points
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, reading, run_transaction
@@ -37,7 +38,6 @@ from tasks_app.instants import US_PER_MS, US_PER_SECOND
 from tasks_app.models import Event, Task, Webhook
 from tasks_app.observability import telemetry
 from tasks_app.outbound import call_once
-from tasks_app.rules.retries import RetryPolicy, backoff_ms
 from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 from tasks_app.states import FINAL_STATES, EventType, TaskState
 

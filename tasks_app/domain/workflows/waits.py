@@ -14,6 +14,7 @@ import json
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
+from tasks_app.contract.retries import THROTTLE_US_MAX, throttle_us
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Preparable
 from tasks_app.databases.transactions import Tx
@@ -24,7 +25,6 @@ from tasks_app.instants import NEVER_AT, US_PER_MS, format_rfc3339
 from tasks_app.limits import SIGNAL_PREFIX
 from tasks_app.observability import telemetry
 from tasks_app.rules.attempt_items import FinishItem, Wait, error_json
-from tasks_app.rules.retries import THROTTLE_US_MAX, throttle_us
 from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.states import EventType, Lane, Steps, TaskState
 

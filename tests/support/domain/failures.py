@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
+from tasks_app.contract.rulings import Report
 from tasks_app.errors import InvalidArgument
-from tasks_app.rules.rulings import Report
 from tests.tasks_app import factories
 from tests.tasks_app.factories import Tenant
 

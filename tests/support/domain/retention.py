@@ -10,9 +10,9 @@ from django.apps import apps
 from django.db import connection
 
 from orbit_project.config.configuration import load
+from tasks_app.contract.rulings import Report
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain import retention
-from tasks_app.rules.rulings import Report
 from tests.tasks_app import books
 from tests.tasks_app.factories import Tenant, finish, now, rows_of, run_one, submit
 

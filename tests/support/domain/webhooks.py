@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from tasks_app.contract.rulings import Report
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.domain.webhooks import webhooks
@@ -9,7 +10,6 @@ from tasks_app.domain.webhooks.deliveries import deliver, due
 from tasks_app.domain.webhooks.webhooks import Subscription
 from tasks_app.ids import new_id
 from tasks_app.models import Webhook
-from tasks_app.rules.rulings import Report
 from tests.tasks_app.factories import SECOND, Tenant, finish, now, run_one, submit
 
 ANNA = Operator("anna", frozenset({Right.MANAGE_WEBHOOKS.value}))

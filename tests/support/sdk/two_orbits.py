@@ -16,6 +16,7 @@ from orbit_sdk.encoding.wire import Request, Response
 from orbit_sdk.testing import InMemoryOrbit
 from orbit_sdk.testing.simulation import store
 from orbit_sdk.testing.simulation.dispatch import start_next
+from tasks_app.contract.rulings import Report
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.core.attempts import attempts
 from tasks_app.domain.core.claims.values import Offer
@@ -26,7 +27,6 @@ from tasks_app.instants import format_rfc3339, to_datetime
 from tasks_app.models import Inquiry
 from tasks_app.rules.attempt_items import Answer, Declaration, ErrorReport, StartItem, StepEvent, Wait
 from tasks_app.rules.inquiries import Reply, Respondent
-from tasks_app.rules.rulings import Report
 from tasks_app.states import Finding
 from tests.tasks_app import factories as f
 
@@ -104,7 +104,7 @@ class OnServer(_Orbit):
 
     def lose(self, task_id: str) -> None:
         f.expire_lease(task_id)
-        with patch("tasks_app.rules.retries.backoff_ms", return_value=0):  # A simulated crash is retried at once.
+        with patch("tasks_app.contract.retries.backoff_ms", return_value=0):  # A simulated crash is retried at once.
             sweep_due()
 
     def inquire(self, finding: str) -> None:

@@ -2,9 +2,9 @@
 
 import pytest
 
+from tasks_app.contract.retries import RetryPolicy
 from tasks_app.models import Task
 from tasks_app.rules.attempt_items import Hold
-from tasks_app.rules.retries import RetryPolicy
 from tests.support.domain.snoozes import snooze
 from tests.system.browser.conftest import clipped, overflow
 from tests.tasks_app import factories as f

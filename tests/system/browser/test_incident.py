@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
+from tasks_app.contract.retries import RetryPolicy
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.core.attempts import attempts
 from tasks_app.models import Task
-from tasks_app.rules.retries import RetryPolicy
-from tasks_app.rules.rulings import Report
 from tasks_app.states import RetryMode
 from tests.support.admin.bulk import run_operations
 from tests.system.browser.refreshing import hold_refreshes

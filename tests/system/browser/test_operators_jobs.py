@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
+from tasks_app.contract.rulings import Report
 from tasks_app.models import Credential
-from tasks_app.rules.rulings import Report
 from tests.support.admin.bulk import run_operations
 from tests.tasks_app.admin.world import TASKS, World, address, detail, task
 from tests.tasks_app.factories import finish, rows_of

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tasks_app.rules.rulings import Report
+from tasks_app.contract.rulings import Report
 from tests.support.admin import bulk
 from tests.system.browser.conftest import overflow
 from tests.tasks_app import factories as f

@@ -2,9 +2,9 @@
 
 import pytest
 
+from tasks_app.contract.rulings import Report
 from tasks_app.models import Step, Task
 from tasks_app.rules.attempt_items import StepEvent
-from tasks_app.rules.rulings import Report
 from tests.system.browser.conftest import overflow
 from tests.tasks_app import factories as f
 from tests.tasks_app.admin.world import TASKS, World, detail, task

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from tasks_app.admin.lists import paging, search
-from tasks_app.rules.retries import RetryPolicy
-from tasks_app.rules.rulings import Report
+from tasks_app.contract.retries import RetryPolicy
+from tasks_app.contract.rulings import Report
 from tests.system.browser.conftest import clipped, overflow
 from tests.tasks_app.admin.world import TASKS, World
 from tests.tasks_app.factories import finish, submit

@@ -64,7 +64,7 @@ STEADY_VALUES = {
     "tasks_app.api.views.unknown_views.WORK_SECONDS": 3600,
     "tasks_app.domain.operators.bulk.STEP_SECONDS": 3600,
     "tasks_app.domain.workflows.children.HINT_BATCH_SECONDS": 0,
-    "tasks_app.limits.RETRY_JITTER_RATIO": 0,
+    "tasks_app.contract.limits.JITTER_RATIO": 0,
 }
 
 

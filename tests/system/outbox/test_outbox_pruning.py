@@ -14,9 +14,9 @@ from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import app_handles
 from orbit_sdk.contrib.django.relay import Relay
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.retention import Retention, succeeded_tasks
 from tasks_app.models import IdempotencyRecord, Namespace
-from tasks_app.rules.rulings import Report
 from tests.support.domain.retention import count, finished, prune, retain, upgrade
 from tests.support.domain.retention import in_days as in_days
 from tests.support.domain.retention import receipts_may_outlive_tasks as receipts_may_outlive_tasks

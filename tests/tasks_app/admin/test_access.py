@@ -5,6 +5,7 @@ import json
 import pytest
 from django.contrib.auth.models import Group, User
 
+from tasks_app.contract.rulings import Report
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import SYSTEM
@@ -12,7 +13,6 @@ from tasks_app.domain.operators import rights
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.errors import PermissionDenied
 from tasks_app.models import Attempt, AuditEntry, Event
-from tasks_app.rules.rulings import Report
 from tests.support.admin.operators import tied
 from tests.tasks_app.admin.world import BOSS, World, address, detail, form_of, pages, send, task, text, url
 from tests.tasks_app.factories import finish, renew, set_quotas, step

@@ -5,10 +5,10 @@ from dataclasses import replace
 import pytest
 
 from tasks_app.admin.task_actions import bulk_operations, bulk_selection
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.operators import bulk
 from tasks_app.errors import NotFound
 from tasks_app.models import AuditEntry, BulkOperation, BulkVerb, Task
-from tasks_app.rules.rulings import Report
 from tests.support.admin.bulk import confirm, confirmation, drawn, finished, kept
 from tests.tasks_app import factories as f
 from tests.tasks_app.admin.world import BOSS, TASKS, World, detail, task, text, url

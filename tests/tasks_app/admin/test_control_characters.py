@@ -2,8 +2,8 @@
 
 import json
 
+from tasks_app.contract.rulings import Report
 from tasks_app.models import Attempt, AuditEntry
-from tasks_app.rules.rulings import Report
 from tests.tasks_app.admin.world import TASKS, World, detail, send, task, text, url
 from tests.tasks_app.factories import finish, renew
 

@@ -2,9 +2,9 @@
 
 import pytest
 
+from tasks_app.contract.retries import RetryPolicy
+from tasks_app.contract.rulings import Report
 from tasks_app.models import Task
-from tasks_app.rules.retries import RetryPolicy
-from tasks_app.rules.rulings import Report
 from tests.support.domain.debounce import debounced, ready
 from tests.tasks_app import factories as f
 from tests.tasks_app.admin.world import World, address, detail, send, task, text

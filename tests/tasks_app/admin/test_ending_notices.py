@@ -3,9 +3,9 @@
 import pytest
 
 from tasks_app.admin.tasks.task_summary import OWN_ERRORS
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.core.attempts import finishing
 from tasks_app.domain.recovery import recovery
-from tasks_app.rules.rulings import Report
 from tasks_app.states import TaskState
 from tests.tasks_app import factories as f
 from tests.tasks_app.admin.world import TASKS, detail, send, task, text

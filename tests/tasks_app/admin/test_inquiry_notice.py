@@ -4,12 +4,12 @@ import re
 
 from django.test import Client
 
+from tasks_app.contract.rulings import Report
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.core.records.inquiry_rows import open_inquiry
 from tasks_app.domain.core.records.rows import lock
 from tasks_app.domain.inquiries import answering
 from tasks_app.models import Inquiry
-from tasks_app.rules.rulings import Report
 from tasks_app.states import Finding, InquiryKind
 from tests.tasks_app import factories as f
 from tests.tasks_app.admin.world import World, detail, task, text

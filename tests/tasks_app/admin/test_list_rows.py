@@ -2,11 +2,11 @@
 
 import pytest
 
+from tasks_app.contract.retries import RetryPolicy
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operators import rights
 from tasks_app.domain.reports import statistics
-from tasks_app.rules.retries import RetryPolicy
-from tasks_app.rules.rulings import Report
 from tasks_app.states import RetryMode
 from tests.support.admin.lists import found
 from tests.tasks_app import factories as f

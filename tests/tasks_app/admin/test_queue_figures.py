@@ -8,10 +8,10 @@ import pytest
 from django.db.models import F
 from django.utils.html import escape, strip_tags
 
+from tasks_app.contract.retries import RetryPolicy
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.reports import statistics
 from tasks_app.models import OperatorTenant, Task
-from tasks_app.rules.retries import RetryPolicy
-from tasks_app.rules.rulings import Report
 from tasks_app.states import RetryMode
 from tests.tasks_app.admin.world import START, TASKS, World, detail, text, url
 from tests.tasks_app.factories import finish, make_tenant, now

@@ -6,10 +6,10 @@ from unittest.mock import Mock
 import pytest
 
 from orbit_sdk.testing import run_handler
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.workflows import step_records
 from tasks_app.domain.workflows.inheritance import Records
 from tasks_app.models import Step
-from tasks_app.rules.rulings import Report
 from tests.support.sdk.workflow_run import WorkflowRun
 from tests.tasks_app import factories as f
 from tests.tasks_app.admin.world import detail, send, task, text

@@ -7,6 +7,7 @@ import pytest
 from django.test import Client
 
 from tasks_app.admin.task_actions import bulk_selection
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.controls import replays
 from tasks_app.domain.workflows.inheritance import Edits
@@ -14,7 +15,6 @@ from tasks_app.errors import FailedPrecondition, IdempotencyConflict
 from tasks_app.limits import PAYLOAD_BYTES_MAX, SIGNAL_PAYLOAD_BYTES_MAX
 from tasks_app.models import AuditEntry, Step, Task
 from tasks_app.rules.attempt_items import StepEvent
-from tasks_app.rules.rulings import Report
 from tasks_app.states import Steps
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories as f

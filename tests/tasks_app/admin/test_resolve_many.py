@@ -9,10 +9,10 @@ from django.test import Client
 from tasks_app.admin.task_actions import resolve_selection
 from tasks_app.admin.tasks import unknown_outcomes
 from tasks_app.admin.tasks.task_list import TaskList
+from tasks_app.contract.retries import RetryPolicy
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.models import AuditEntry, BulkOperation, Inquiry, Task
-from tasks_app.rules.retries import RetryPolicy
-from tasks_app.rules.rulings import Report
 from tasks_app.states import InquiryKind, TaskState
 from tests.support.admin.bulk import drawn, finished, kept
 from tests.support.admin.operators import tied

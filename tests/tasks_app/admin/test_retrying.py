@@ -3,10 +3,10 @@
 import pytest
 
 from tasks_app.admin.lists import paging, search
+from tasks_app.contract.retries import RetryPolicy
+from tasks_app.contract.rulings import Report
 from tasks_app.instants import format_rfc3339
 from tasks_app.rules.attempt_items import Wait
-from tasks_app.rules.retries import RetryPolicy
-from tasks_app.rules.rulings import Report
 from tasks_app.states import RetryMode
 from tests.support.admin.lists import found, ids_of, listed
 from tests.tasks_app import factories as f

@@ -4,9 +4,9 @@ import pytest
 
 from orbit_project.serving.maintenance import idle_loops
 from tasks_app.admin.task_actions import bulk_selection
+from tasks_app.contract.retries import RetryPolicy
 from tasks_app.domain.operators import bulk
 from tasks_app.instants import format_rfc3339
-from tasks_app.rules.retries import RetryPolicy
 from tasks_app.states import RetryMode
 from tests.support.admin.bulk import button, drawn, finished, kept
 from tests.tasks_app import factories as f

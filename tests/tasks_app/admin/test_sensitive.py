@@ -1,8 +1,8 @@
 """The admin site never shows, exports or searches a sensitive payload."""
 
+from tasks_app.contract.rulings import Report
 from tasks_app.models import Task
 from tasks_app.rules.attempt_items import StepEvent
-from tasks_app.rules.rulings import Report
 from tests.support.admin.lists import download
 from tests.support.admin.submit_form import PAGE, filled
 from tests.tasks_app import factories as f

@@ -13,6 +13,7 @@ from orbit_sdk.cli.root import run
 from orbit_sdk.encoding.jsoncodec import Numbers
 from orbit_sdk.worker.workflows.journal import Journal
 from tasks_app.contract.limits import EndingKind
+from tasks_app.contract.rulings import Report
 from tasks_app.domain import deletion
 from tasks_app.domain.alerts import problems
 from tasks_app.domain.controls import replays
@@ -21,7 +22,6 @@ from tasks_app.domain.reports import attention
 from tasks_app.domain.upkeep import erasure
 from tasks_app.models import Queue, StoppedWorkflow, Task
 from tasks_app.rules.attempt_items import StepEvent
-from tasks_app.rules.rulings import Report
 from tests.support.admin import bulk
 from tests.support.admin.lists import found
 from tests.support.domain.retention import in_days as in_days

@@ -23,6 +23,8 @@ from orbit_sdk.worker.workflows.work import Work, perform
 from tasks_app.admin.display import json_viewer
 from tasks_app.admin.tasks import reasons, timeline
 from tasks_app.admin.tasks.task_summary import document_address
+from tasks_app.contract.retries import RetryPolicy
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.controls import replays
 from tasks_app.domain.core.attempts import logs
@@ -30,8 +32,6 @@ from tasks_app.domain.workflows.inheritance import Edits, SignalCorrection
 from tasks_app.instants import to_datetime
 from tasks_app.models import Event, IdempotencyRecord, OperatorTenant, Step, Task
 from tasks_app.rules.attempt_items import StepEvent
-from tasks_app.rules.retries import RetryPolicy
-from tasks_app.rules.rulings import Report
 from tasks_app.states import RetryMode
 from tests.tasks_app import factories
 from tests.tasks_app.admin import workflows

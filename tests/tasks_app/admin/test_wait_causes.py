@@ -4,11 +4,11 @@ import pytest
 from prometheus_client import REGISTRY
 
 from tasks_app.admin.tasks.reasons import suspended_ids, waiting_for
+from tasks_app.contract.rulings import Report
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.models import Task
 from tasks_app.observability import tallies
 from tasks_app.rules.attempt_items import Answer, Wait
-from tasks_app.rules.rulings import Report
 from tasks_app.states import EventType
 from tests.tasks_app import factories as f
 from tests.tasks_app.admin.world import detail, url

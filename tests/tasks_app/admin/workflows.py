@@ -6,13 +6,13 @@ from collections.abc import Sequence
 from datetime import timedelta, timezone
 from typing import Any
 
+from tasks_app.contract.rulings import Report
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.workflows import children
 from tasks_app.ids import new_id
 from tasks_app.instants import to_datetime
 from tasks_app.models import Attempt, Child, Step, Task
 from tasks_app.rules.attempt_items import StepEvent
-from tasks_app.rules.rulings import Report
 from tests.tasks_app import factories
 from tests.tasks_app.admin.world import World, task
 from tests.tasks_app.factories import SECOND, finish, now, step, wait

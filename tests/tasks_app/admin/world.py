@@ -14,6 +14,8 @@ from django.urls import reverse
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.display import key_links
 from tasks_app.admin.forms.actions import AdminAction
+from tasks_app.contract.retries import RetryPolicy
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.controls import replays
 from tasks_app.domain.core.reconciliation import Decision
@@ -26,8 +28,6 @@ from tasks_app.domain.webhooks.webhooks import Subscription
 from tasks_app.ids import new_id
 from tasks_app.models import Application, Credential, FairnessKey, Handler, Namespace, Plan, Queue, Task, Webhook
 from tasks_app.rules.attempt_items import Hold, StepEvent
-from tasks_app.rules.retries import RetryPolicy
-from tasks_app.rules.rulings import Report
 from tasks_app.states import RetryMode
 from tasks_app.wire.strict_json import parse_document
 from tests.support.domain.snoozes import snooze

@@ -2,10 +2,10 @@
 
 import pytest
 
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.core.attempts import history
 from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.rules.attempt_items import StepEvent
-from tasks_app.rules.rulings import Report
 from tests.tasks_app import factories as f
 from tests.tasks_app.api.callers import Caller
 from tests.tasks_app.factories import Tenant

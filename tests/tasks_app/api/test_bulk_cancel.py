@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 
 from tasks_app.api.views import cancel_views
+from tasks_app.contract.rulings import Report
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.controls import bulk_actions, bulk_cancellation
@@ -13,7 +14,6 @@ from tasks_app.domain.queries.task_filters import TaskFilter
 from tasks_app.domain.workflows import children, trees
 from tasks_app.domain.workflows.trees import Cancel, Outcome, Scope, cancel_tasks
 from tasks_app.models import AuditEntry, Task
-from tasks_app.rules.rulings import Report
 from tasks_app.states import Action, TaskState
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories as f

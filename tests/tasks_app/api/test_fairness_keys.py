@@ -5,11 +5,11 @@ from urllib.parse import quote
 
 import pytest
 
+from tasks_app.contract.retries import RetryPolicy
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.plans import firing
 from tasks_app.domain.queries import task_lists
 from tasks_app.models import Plan
-from tasks_app.rules.retries import RetryPolicy
-from tasks_app.rules.rulings import Report
 from tasks_app.states import TaskState
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories as f

@@ -2,8 +2,8 @@
 
 import pytest
 
+from tasks_app.contract.rulings import Report
 from tasks_app.instants import format_rfc3339
-from tasks_app.rules.rulings import Report
 from tests.support.domain.retention import finished, prune
 from tests.support.domain.retention import in_days as in_days
 from tests.support.domain.retention import receipts_may_outlive_tasks as receipts_may_outlive_tasks

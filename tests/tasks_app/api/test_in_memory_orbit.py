@@ -36,7 +36,7 @@ def clock(database: None, monkeypatch: pytest.MonkeyPatch, settings: Any) -> Clo
     monkeypatch.setattr("tasks_app.databases.transactions.process_now_us", lambda: clock.now_us)
     monkeypatch.setattr("tasks_app.domain.core.sweeps.sweeps._selector", BatchSelector())
     monkeypatch.setattr("tasks_app.domain.merging.stopping_tasks.RECHECK_US", 0)
-    monkeypatch.setattr("tasks_app.limits.RETRY_JITTER_RATIO", 0)
+    monkeypatch.setattr("tasks_app.contract.limits.JITTER_RATIO", 0)
     settings.ORBIT = replace(settings.ORBIT, lease_ms=DAY_MS, finish_grace_ms=DAY_MS, max_losses=100)
     return clock
 

@@ -5,10 +5,10 @@ from typing import Any
 import pytest
 
 from tasks_app.api.views import unknown_views
+from tasks_app.contract.rulings import Report
 from tasks_app.domain import unknown
 from tasks_app.domain.core.reconciliation import Decision, reconcile
 from tasks_app.models import AuditEntry
-from tasks_app.rules.rulings import Report
 from tests.tasks_app import factories as f
 from tests.tasks_app.admin.world import World
 from tests.tasks_app.api.callers import ABSENT, Answer, Caller

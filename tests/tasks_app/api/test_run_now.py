@@ -2,9 +2,9 @@
 
 import pytest
 
+from tasks_app.contract.retries import RetryPolicy
 from tasks_app.domain.controls import run_now
 from tasks_app.models import AuditEntry
-from tasks_app.rules.retries import RetryPolicy
 from tasks_app.states import RetryMode, TaskState
 from tests.tasks_app import factories as f
 from tests.tasks_app.api.callers import Caller

@@ -2,8 +2,8 @@
 
 import pytest
 
+from tasks_app.contract.rulings import Report
 from tasks_app.models import Event, Task
-from tasks_app.rules.rulings import Report
 from tests.support.domain.retention import in_days as in_days
 from tests.support.domain.retention import prune
 from tests.tasks_app import books

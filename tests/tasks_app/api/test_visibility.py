@@ -13,11 +13,11 @@ import pytest
 from django.urls import resolve
 
 from lifecycle_app.states import Decision
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.core.attempts import logs
 from tasks_app.domain.queries import task_lists
 from tasks_app.domain.workflows import trees
 from tasks_app.rules.attempt_items import StepEvent
-from tasks_app.rules.rulings import Report
 from tasks_app.states import Action, TaskState
 from tests.lifecycle_app.conftest import site, upstream_play
 from tests.lifecycle_app.site import Site

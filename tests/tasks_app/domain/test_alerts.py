@@ -12,6 +12,7 @@ from unittest import mock
 import pytest
 from django.db import connections
 
+from tasks_app.contract.rulings import Report
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.alerts import channels, problems, sending
 from tasks_app.domain.alerts.problems import Kind
@@ -23,7 +24,6 @@ from tasks_app.domain.queries import wait_reasons
 from tasks_app.domain.upkeep import observation
 from tasks_app.models import Inquiry, Observation
 from tasks_app.rules.attempt_items import error_json
-from tasks_app.rules.rulings import Report
 from tasks_app.states import EventType, TaskState
 from tests.support.alerts import age_alerts, alerting, link_in, lose_with_reconcile, mailing
 from tests.support.certificates import CertificateAuthority

@@ -2,11 +2,11 @@
 
 from dataclasses import replace
 
+from tasks_app.contract.rulings import Report
 from tasks_app.domain import unknown
 from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.unknown import Cause, open_incidents
 from tasks_app.rules.attempt_items import StepEvent
-from tasks_app.rules.rulings import Report
 from tests.tasks_app import factories as f
 from tests.tasks_app.factories import Tenant
 

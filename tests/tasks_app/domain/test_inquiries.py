@@ -9,6 +9,8 @@ import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
+from tasks_app.contract.retries import RetryPolicy
+from tasks_app.contract.rulings import Report
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.core.attempts import attempts
@@ -25,8 +27,6 @@ from tasks_app.errors import FailedPrecondition, Unauthenticated
 from tasks_app.models import AuditEntry, Inquiry, Task
 from tasks_app.rules.attempt_items import UNDECLARED, Answer, Declaration, ErrorReport, StartItem, StepEvent, StepItem
 from tasks_app.rules.inquiries import Call
-from tasks_app.rules.retries import RetryPolicy
-from tasks_app.rules.rulings import Report
 from tasks_app.states import Finding, InquiryKind, TaskState
 from tests.support.domain.inquiries import ATOMIC, RECONCILES, Worker, let_pass
 from tests.tasks_app import factories as f

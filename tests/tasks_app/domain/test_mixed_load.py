@@ -10,6 +10,7 @@ from functools import partial
 import pytest
 from django.db import connection
 
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.core.attempts import attempts
 from tasks_app.domain.core.claims import claims
 from tasks_app.domain.core.submission import registry
@@ -17,7 +18,6 @@ from tasks_app.domain.core.sweeps import sweeps
 from tasks_app.domain.upkeep import rechecks
 from tasks_app.observability.telemetry import DATABASE_RETRIES
 from tasks_app.rules.attempt_items import Answer, RenewItem
-from tasks_app.rules.rulings import Report
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import together
 from tests.tasks_app.factories import SAFE_AT_ONCE, make_tenant

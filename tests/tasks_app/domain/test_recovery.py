@@ -15,6 +15,7 @@ from orbit_project.management.commands.orbit_recover import Command
 from tasks_app import ids
 from tasks_app.contract.fingerprints import OUTBOX_VARIABLE, Fingerprint
 from tasks_app.contract.outbox.exports import ExportedEntry, write_export
+from tasks_app.contract.rulings import Report
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.alerts.problems import incidents_needing_person
 from tasks_app.domain.controls import replays
@@ -35,7 +36,6 @@ from tasks_app.instants import format_rfc3339
 from tasks_app.models import DatabaseIdentity, Inquiry, Namespace, Operation, Queue, Task, TaskTag
 from tasks_app.rules.attempt_items import Answer, Declaration, StepEvent
 from tasks_app.rules.inquiries import Reply, Respondent
-from tasks_app.rules.rulings import Report
 from tasks_app.runtime.readiness import DatabaseHeld
 from tasks_app.states import UNFINISHED, Finding
 from tasks_app.states import TaskState as S

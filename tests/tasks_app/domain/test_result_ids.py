@@ -5,12 +5,12 @@ import json
 import pytest
 
 from tasks_app.contract.idempotency_keys import new_direct_key, new_outbox_key
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.controls.replays import replay
 from tasks_app.domain.core.records.references import reference_of
 from tasks_app.domain.upkeep.erasure import erase_due
 from tasks_app.domain.webhooks.deliveries import result_id_of
 from tasks_app.models import Task
-from tasks_app.rules.rulings import Report
 from tests.support.domain.webhooks import end
 from tests.tasks_app.factories import submit
 

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from examples.webhook_receiver import is_genuine
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.reports import attention
 from tasks_app.domain.webhooks import deliveries as webhook_deliveries
@@ -18,7 +19,6 @@ from tasks_app.errors import FailedPrecondition, InvalidArgument, NotFound
 from tasks_app.ids import new_id
 from tasks_app.instants import from_datetime
 from tasks_app.models import Webhook
-from tasks_app.rules.rulings import Report
 from tests.support.api import Api
 from tests.support.domain.webhooks import ANNA, deliver_due, end, make, time_passes
 from tests.support.fixtures import RunningOrbit

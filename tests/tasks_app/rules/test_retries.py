@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tasks_app.rules.retries import RetryPolicy, backoff_ms
+from tasks_app.contract.retries import RetryPolicy, backoff_ms
 
 policies = st.builds(
     lambda initial, extra, multiplier: RetryPolicy.safe(

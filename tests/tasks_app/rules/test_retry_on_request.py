@@ -6,8 +6,8 @@ from itertools import product
 
 import pytest
 
-from tasks_app.rules.retries import NEVER, RetryPolicy
-from tasks_app.rules.rulings import Report, Running, ruling_of
+from tasks_app.contract.retries import NEVER, RetryPolicy
+from tasks_app.contract.rulings import Report, Running, ruling_of
 
 RUNNING = Running(replace(RetryPolicy.safe(), mode="ON_REQUEST"), 1, 3, 0, None, None, cancel_requested=False)
 OBSTACLES = [{"cancel_requested": True}, {"deadline_at": 1}, {"has_open_step": True}, {"attempts": 3}]

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tasks_app.rules.retries import NEVER, RetryPolicy
-from tasks_app.rules.rulings import (
+from tasks_app.contract.retries import NEVER, RetryPolicy
+from tasks_app.contract.rulings import (
     ATTEMPT_TIMEOUT,
     WORKER_LOST,
     Report,

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tasks_app.contract.retries import NEVER, RetryPolicy
 from tasks_app.contract.task_fields import TaskRequest
 from tasks_app.errors import InvalidArgument, PayloadTooLarge
 from tasks_app.instants import parse_rfc3339
-from tasks_app.rules.retries import NEVER, RetryPolicy
 from tasks_app.rules.submission_request import (
     SubmitRequest,
     call_of,

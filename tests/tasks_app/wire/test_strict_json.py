@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tasks_app.errors import InvalidArgument
-from tasks_app.wire.strict_json import JsonNode, canonical, parse_document
+from tasks_app.wire.strict_json import JsonValue, canonical, parse_document
 
 
 def refusal_of(body: bytes | str) -> dict[str, object]:
@@ -20,7 +20,7 @@ def refusal_of(body: bytes | str) -> dict[str, object]:
     return caught.value.details[0]
 
 
-def payload_of(body: str) -> JsonNode:
+def payload_of(body: str) -> JsonValue:
     return parse_document(body.encode()).members()["payload"]
 
 
@@ -237,7 +237,7 @@ json_values = st.recursive(
 white_space = st.text(" \t\r\n", max_size=3)
 
 
-def rebuilt(node: JsonNode) -> object:
+def rebuilt(node: JsonValue) -> object:
     """The value by way of members, elements and raw slices alone."""
     if node.kind == "object":
         return {key: rebuilt(member) for key, member in node.members().items()}

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tasks_app.contract.rulings import Report
 from tasks_app.limits import HORIZON_MS_MAX, JSON_DEPTH_MAX, RESULT_BYTES_MAX
 from tasks_app.rules.attempt_items import NO_TASK_ID, NO_TOKEN, AttemptRef, ErrorReport, FinishItem, Item, RenewItem
-from tasks_app.rules.rulings import Report
 from tasks_app.states import Policy
 from tests.workers_app.protocol.frames import (
     ANY_JSON,

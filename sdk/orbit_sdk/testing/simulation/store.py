@@ -19,6 +19,7 @@ from orbit_sdk.contract import celery_calls, limits
 from orbit_sdk.contract.idempotency_keys import is_workflow_key
 from orbit_sdk.contract.limits import EndingKind
 from orbit_sdk.contract.outbox.rows import Position
+from orbit_sdk.contract.rulings import STEP_UNKNOWN
 from orbit_sdk.encoding.jsoncodec import Numbers, canonical, decode
 from orbit_sdk.encoding.names import is_id, reference_of
 from orbit_sdk.encoding.text_forms import format_instant, parse_instant
@@ -29,6 +30,7 @@ from orbit_sdk.states import ENDS, PRIORITY_RANGES, EventType, Policy, TaskState
 from orbit_sdk.testing.simulation import ordering, replays, step_limits
 from orbit_sdk.testing.simulation.ordering import check_ancestors, halts, heads, waiting_for_ancestors, wake_heads
 from orbit_sdk.testing.simulation.rows import QueueRow, TaskRow, as_json, erase_unneeded
+from orbit_sdk.testing.simulation.rulings import moment_of, ruling_on_loss, ruling_on_report
 from orbit_sdk.testing.simulation.submissions import (
     Refused,
     debounce_group_of,
@@ -56,21 +58,9 @@ def error_of(report: Report) -> dict[str, Any] | None:
     return {"code": report.code, "message": report.message, **details}
 
 
-def _step_unknown(step: str, *, cause: dict[str, Any] | None = None) -> dict[str, Any]:
+def _step_unknown(step: str | None, *, cause: dict[str, Any] | None = None) -> dict[str, Any]:
     message = "a step was started, but its outcome is unknown"
     return without_none({"code": "STEP_UNKNOWN", "message": message, "details": {"step": step}, "cause": cause})
-
-
-def _retry_delay(task: TaskRow, report: Report) -> timedelta | None:
-    retry = task.retry
-    may_repeat = retry["mode"] == "SAFE" or (retry["mode"] == "ON_REQUEST" and report.retry_requested)
-    if not may_repeat or not report.retryable or task.attempts >= task.max_attempts:
-        return None
-    if report.retry_after_ms is not None:
-        return timedelta(milliseconds=report.retry_after_ms)
-    failures = task.attempts - task.waits
-    backoff_ms = retry["initial_backoff_ms"] * retry["multiplier"] ** (failures - 1)
-    return timedelta(milliseconds=min(backoff_ms, retry["max_backoff_ms"]))
 
 
 class Store:
@@ -386,29 +376,25 @@ class Store:
             task.history[-1] |= without_none(ending)
 
     def finish(self, task: TaskRow, report: Report) -> None:
-        """End an attempt, by the table of docs/reference/task-states.md."""
         self.end_attempt(task, report.outcome, error_of(report))
-        stopped = task.stopped_state(self.now())
         if report.hold is not None:
             length = timedelta(milliseconds=min(report.snooze_ms or 0, limits.HOLD_MS_MAX))
             self.queues[task.queue_id].hold(report.hold, task.fairness_key, self.now() + length)
-        if report.outcome == "WAITING" and stopped is None:
+        now = self.now()
+        ruling = ruling_on_report(task, report, now)
+        if ruling.event is EventType.WAITING:
             self._suspend(task, report)
             return
         task.error = error_of(report)
         task.has_undone = report.has_undone
-        if report.outcome == "SUCCEEDED":
+        if ruling.state is TaskState.SUCCEEDED:
             task.result = decode(report.result or "null", numbers=Numbers.LITERAL)
-            self.move(task, TaskState.SUCCEEDED)
-        elif report.outcome == "UNKNOWN":
-            self.move(task, TaskState.UNKNOWN)
-        elif task.open_step is not None:  # The step may have taken effect.
+        if ruling.error_code == STEP_UNKNOWN:
             task.error = _step_unknown(task.open_step, cause=task.error)
-            self.move(task, TaskState.UNKNOWN)
-        elif report.outcome in ("WAITING", "CANCELED"):
-            self.move(task, stopped or TaskState.CANCELED)
+        if ruling.retry_at is None:
+            self.move(task, ruling.state)
         else:
-            self._fail(task, report)
+            self._retry(task, moment_of(ruling.retry_at) - now)
 
     def _suspend(self, task: TaskRow, report: Report) -> None:
         # A wait does not count against the task's attempts.
@@ -430,15 +416,6 @@ class Store:
         event = "WAITING" if report.code is None else "RETRY_SCHEDULED"
         self.move(task, TaskState.READY if is_over else TaskState.SCHEDULED, event)
 
-    def _fail(self, task: TaskRow, report: Report) -> None:
-        delay = _retry_delay(task, report)
-        if delay is None or task.cancel_requested or task.is_past_deadline(self.now() + delay):
-            self.move(task, TaskState.FAILED)
-        elif task.has_reconcile and task.retry["mode"] == "SAFE":  # Its reconcile function must decide first.
-            self.move(task, TaskState.UNKNOWN)
-        else:
-            self._retry(task, delay)
-
     def _retry(self, task: TaskRow, delay: timedelta) -> None:
         task.available_at = self.now() + delay
         if self.policy is Policy.STRICT and self.queues[task.queue_id].retry_priority == "LOWER":
@@ -447,20 +424,16 @@ class Store:
         self.move(task, TaskState.SCHEDULED if delay else TaskState.READY, "RETRY_SCHEDULED")
 
     def lose_worker(self, task: TaskRow) -> None:
+        ruling = ruling_on_loss(task, self.now())
         self.end_attempt(task, "LOST")
-        task.error = None if task.open_step is None else _step_unknown(task.open_step)
-        if task.open_step is not None or task.retry["mode"] != "SAFE" or task.has_reconcile:
-            self.move(task, TaskState.UNKNOWN)
-            return
-        stopped_state = task.stopped_state(self.now())
-        if stopped_state is not None:
-            self.move(task, stopped_state)
-        elif task.attempts < task.max_attempts:
+        task.error = _step_unknown(task.open_step) if ruling.error_code == STEP_UNKNOWN else None
+        if ruling.retry_at is not None:
             task.error = _RETRIED_LOSS
             self._retry(task, timedelta(0))
-        else:
+            return
+        if ruling.state is TaskState.FAILED:
             task.error = NO_RETRIES_LEFT
-            self.move(task, TaskState.FAILED)
+        self.move(task, ruling.state)
 
     def signal(self, key: str, task_id: str, name: str, payload: Any) -> TaskRow:
         # A signal is recorded as a step. A replay that starts over discards it, and its key may then send it again.

@@ -13,6 +13,7 @@ from typing import Any
 from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.client.repeating import RetryBackoff
 from orbit_sdk.client.restarts import without_retries
+from orbit_sdk.client.same_calls import earlier_task, with_aliases
 from orbit_sdk.client.sensitive import task_with_payload
 from orbit_sdk.contract.limits import BATCH_ITEMS_MAX
 from orbit_sdk.credentials import Credentials
@@ -30,7 +31,6 @@ from orbit_sdk.errors import (
 from orbit_sdk.models.batches import BatchItem, BatchItemResult
 from orbit_sdk.models.tasks import Accepted, Receipt, SubmitTask, Task, TaskSummary
 from orbit_sdk.states import Policy
-from orbit_sdk.tasks.calls import earlier_task, with_aliases
 from orbit_sdk.worker.workflows import full_errors
 from orbit_sdk.worker.workflows.child_matching import Aliases
 from orbit_sdk.worker.workflows.step_codec import ChildOutcome as ChildOutcome

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
+from tasks_app.contract.retries import throttle_us
 from tasks_app.databases import crash_points
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
@@ -31,7 +32,6 @@ from tasks_app.rules.attempt_items import (
     Result,
     StartItem,
 )
-from tasks_app.rules.retries import throttle_us
 from tasks_app.states import EventType, Lane, RetryMode, Steps, TaskState
 
 _RATE_LIMIT_RACES_MAX = 8

@@ -25,6 +25,15 @@ from typing import Any, NamedTuple
 from django.conf import settings
 
 from tasks_app.contract.limits import jitter_of
+from tasks_app.contract.rulings import (
+    ATTEMPT_TIMEOUT,
+    DRAIN_EXPIRED,
+    STEP_UNKNOWN,
+    WORKER_LOST,
+    Report,
+    Ruling,
+    ruling_of,
+)
 from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.core.attempts import history
@@ -47,7 +56,6 @@ from tasks_app.rules.attempt_items import (
     Result,
     error_json,
 )
-from tasks_app.rules.rulings import ATTEMPT_TIMEOUT, DRAIN_EXPIRED, STEP_UNKNOWN, WORKER_LOST, Report, Ruling, ruling_of
 from tasks_app.states import AttemptState, EventType, InquiryKind, RetryPriority, TaskState
 
 _REPORTS_THAT_MAY_RETRY = (Report.FAILED, Report.CANCELED, Report.UNKNOWN, Report.LEASE_ENDED)

@@ -14,6 +14,8 @@ from operator import attrgetter
 from django.conf import settings
 
 from tasks_app.contract.limits import NO_SUCH_TASK
+from tasks_app.contract.retries import RetryPolicy, mode_of
+from tasks_app.contract.rulings import Running
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Preparable, Query
 from tasks_app.databases.transactions import Tx
@@ -23,8 +25,6 @@ from tasks_app.instants import NEVER_AT, US_PER_MS, US_PER_SECOND
 from tasks_app.limits import AGED_STEP_SECONDS
 from tasks_app.models import Task
 from tasks_app.rules.attempt_items import Answer, AttemptRef, Result
-from tasks_app.rules.retries import RetryPolicy, mode_of
-from tasks_app.rules.rulings import Running
 from tasks_app.states import Lane, Steps, TaskState
 
 

@@ -18,7 +18,7 @@ from tasks_app.domain.tenants.queues import QueueSettings
 from tasks_app.errors import AlreadyExists, InvalidArgument
 from tasks_app.ids import is_id
 from tasks_app.rules.submission_request import SubmitRequest, check_idempotency_key, digest, read_task
-from tasks_app.wire.strict_json import JsonNode, parse_document
+from tasks_app.wire.strict_json import JsonValue, parse_document
 
 
 def submission_of(principal: Principal, known: dict[str, str], key: str, request: str) -> Submission:
@@ -37,7 +37,7 @@ def read_request(request: str, *, queue_id_of: Callable[[str], str]) -> SubmitRe
     return read_stored_task(parse_document(_as_object({**members, "queue_id": json.dumps(queue_id_of(queue))})))
 
 
-def read_stored_task(task: JsonNode) -> SubmitRequest:
+def read_stored_task(task: JsonValue) -> SubmitRequest:
     try:
         return read_task(task)
     except InvalidArgument:
@@ -46,15 +46,17 @@ def read_stored_task(task: JsonNode) -> SubmitRequest:
         raise
 
 
-def plan_task_of(task: JsonNode) -> str:
+def plan_task_of(task: JsonValue) -> str:
     members = _members(task)
     # This token marks a task that may have run before a restore. The runs of a new definition are all in the future.
     members.pop("restore_token", None)
     return _as_object(members)
 
 
-def _members(document: JsonNode) -> dict[str, str]:
-    return {name: node.raw for name, node in document.members().items()} if document.kind == "object" else {}
+def _members(document: JsonValue) -> dict[str, str]:
+    return (
+        {name: json_value.raw for name, json_value in document.members().items()} if document.kind == "object" else {}
+    )
 
 
 def _as_object(members: dict[str, str]) -> str:

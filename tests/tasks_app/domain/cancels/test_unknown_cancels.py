@@ -3,6 +3,7 @@
 import pytest
 
 from tasks_app.contract.outbox.tree_cancels import CancelAnswer, CancelRequest
+from tasks_app.contract.retries import RetryPolicy
 from tasks_app.domain import unknown
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.controls.bulk_cancellation import Position, cancel_page
@@ -11,7 +12,6 @@ from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.queries.task_filters import TaskFilter
 from tasks_app.domain.workflows.trees import Cancel, Scope, cancel_task
 from tasks_app.rules.attempt_items import Answer
-from tasks_app.rules.retries import RetryPolicy
 from tasks_app.states import Finding, TaskState
 from tests.support.domain.consistency import assert_sound
 from tests.support.domain.inquiries import ATOMIC, RECONCILES, Worker, let_pass

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from tasks_app.contract import gathers
+from tasks_app.contract.rulings import Report
 from tasks_app.domain import unknown
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.controls import bulk_actions, replays
@@ -14,7 +15,6 @@ from tasks_app.domain.core.attempts import attempts
 from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.errors import AlreadyExists, FailedPrecondition, NotFound, OrbitError, QueueFull
 from tasks_app.models import Step, Task
-from tasks_app.rules.rulings import Report
 from tasks_app.states import TaskState
 from tests.support.database_proxy import DatabaseProxy, Loss, When
 from tests.support.domain import dead_letters

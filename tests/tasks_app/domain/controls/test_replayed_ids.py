@@ -3,11 +3,11 @@
 import pytest
 
 from tasks_app.contract.outbox.tree_cancels import CancelAnswer, CancelRequest
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.controls.relayed_cancels import cancel_for_relay
 from tasks_app.domain.workflows.trees import Cancel, Scope, cancel_task
 from tasks_app.errors import FailedPrecondition, IdempotencyConflict, NotFound, RevisionConflict
-from tasks_app.rules.rulings import Report
 from tasks_app.states import TaskState
 from tests.support.domain.dead_letters import replay, undo
 from tests.support.domain.failures import failed

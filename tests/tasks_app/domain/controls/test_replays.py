@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.audit import SYSTEM, Actor
 from tasks_app.domain.controls import bulk_actions, bulk_replay, replays
 from tasks_app.domain.controls.bulk_replay import ReplayCriteria, ReplayedItem
@@ -22,7 +23,6 @@ from tasks_app.errors import (
     Unauthenticated,
 )
 from tasks_app.models import ActorKind
-from tasks_app.rules.rulings import Report
 from tasks_app.states import TaskState
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import together

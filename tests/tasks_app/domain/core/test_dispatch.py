@@ -4,13 +4,13 @@ from typing import Any
 
 import pytest
 
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.core import dispatch
 from tasks_app.domain.core.attempts import attempts
 from tasks_app.domain.core.claims import reservation
 from tasks_app.domain.core.claims.claims import EmptyReason
 from tasks_app.domain.core.dispatch import run_cycle
 from tasks_app.rules.attempt_items import Answer, ReleaseItem, StartItem
-from tasks_app.rules.rulings import Report
 from tasks_app.states import TaskState
 from tests.support.database_proxy import DatabaseProxy, Loss, When
 from tests.support.domain.consistency import assert_sound

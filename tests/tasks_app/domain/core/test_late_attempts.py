@@ -8,12 +8,12 @@ from django.apps import apps
 from django.db import connection
 from django.db.models import F
 
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.controls import replays
 from tasks_app.domain.core.claims.values import Offer
 from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.core.records.late_attempts import reporting_workers
 from tasks_app.models import Attempt, Task
-from tasks_app.rules.rulings import Report
 from tests.tasks_app import factories as f
 from tests.tasks_app.factories import Tenant
 

@@ -4,12 +4,12 @@ import pytest
 from django.conf import settings
 
 from tasks_app.contract.limits import EndingKind
+from tasks_app.contract.retries import NEVER
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.core.ledger import watches
 from tasks_app.domain.core.records.late_attempts import reporting_workers
 from tasks_app.models import Task
 from tasks_app.rules.attempt_items import Answer
-from tasks_app.rules.retries import NEVER
-from tasks_app.rules.rulings import Report
 from tasks_app.states import TaskState as S
 from tests.support.domain.consistency import assert_sound
 from tests.support.domain.overdue import outlast_its_limit

@@ -2,8 +2,8 @@
 
 import pytest
 
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.core.sweeps.sweeps import Sweeper
-from tasks_app.rules.rulings import Report
 from tasks_app.runtime import hints
 from tests.support.waiting import eventually
 from tests.tasks_app import factories as f

@@ -7,12 +7,12 @@ import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
+from tasks_app.contract.rulings import Report
 from tasks_app.databases.dialect import placeholders
 from tasks_app.domain.core.claims.claims import Offer
 from tasks_app.domain.core.sweeps import selection, sweeps
 from tasks_app.observability import telemetry
 from tasks_app.rules.attempt_items import Answer
-from tasks_app.rules.rulings import Report
 from tasks_app.runtime import failure_backoff
 from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.runtime.overload import Load

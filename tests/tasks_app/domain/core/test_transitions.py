@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
+from tasks_app.contract.rulings import Report
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.core.attempts.starting import move_to_running
 from tasks_app.domain.core.ledger.transitions import IllegalMove, Ledger, StaleGuard
 from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.core.records.rows import lock, lock_own
-from tasks_app.rules.rulings import Report
 from tasks_app.states import NOT_STARTED, TRANSITIONS, AttemptState, Lane, TaskState
 from tests.support.domain.query_costs import statements
 from tests.tasks_app import factories as f

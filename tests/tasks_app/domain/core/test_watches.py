@@ -4,6 +4,7 @@ import pytest
 
 from tasks_app import ids
 from tasks_app.contract.limits import EndingKind
+from tasks_app.contract.rulings import Report
 from tasks_app.domain import retention
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.controls import replays
@@ -13,7 +14,6 @@ from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.retention.kind import US_PER_DAY
 from tasks_app.domain.upkeep.erasure import erase_due
 from tasks_app.models import Ending, Erasure, FailureWatch
-from tasks_app.rules.rulings import Report
 from tasks_app.rules.submission_request import Debounce
 from tasks_app.states import TaskState
 from tests.support.domain.query_costs import BACKLOG, assert_not_more, work_of

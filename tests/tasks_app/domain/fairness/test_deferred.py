@@ -7,6 +7,7 @@ import pytest
 
 from orbit_project.serving.maintenance import ranking
 from tasks_app import ids
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.core.claims import reservation
 from tasks_app.domain.core.dispatch import run_cycle
 from tasks_app.domain.fairness import deferred, key_index
@@ -14,7 +15,6 @@ from tasks_app.domain.fairness.changes import KeyChanges
 from tasks_app.domain.limits import count_parts
 from tasks_app.domain.upkeep import fairness_keys
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep, RankWriter
-from tasks_app.rules.rulings import Report
 from tests.support.domain.fairness_keys import HOUR_MS, claim_keys, keys_of
 from tests.support.domain.query_costs import statements
 from tests.support.domain.servers import Server, servers  # noqa: F401

@@ -6,13 +6,13 @@ from itertools import pairwise
 import pytest
 from django.db import OperationalError, connections
 
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.core.attempts import attempts
 from tasks_app.domain.core.claims.claims import EmptyReason
 from tasks_app.domain.core.dispatch import run_cycle
 from tasks_app.domain.fairness import backlogs, key_settings
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
 from tasks_app.rules.attempt_items import Answer
-from tasks_app.rules.rulings import Report
 from tasks_app.states import TaskState
 from tests.support.domain.fairness_keys import HOUR_MS, claim_keys, keys_of, pass_time
 from tests.tasks_app import factories as f

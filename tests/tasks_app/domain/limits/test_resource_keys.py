@@ -10,6 +10,7 @@ import pytest
 from django.db import OperationalError
 from django.db.models import Count
 
+from tasks_app.contract.rulings import Report
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.core.claims import claims, reservation
@@ -20,7 +21,6 @@ from tasks_app.domain.tenants.applications import set_namespace_limits
 from tasks_app.domain.upkeep import rechecks
 from tasks_app.errors import InvalidArgument, NotFound
 from tasks_app.models import Task
-from tasks_app.rules.rulings import Report
 from tasks_app.runtime import hints
 from tasks_app.states import HOLDS_RESOURCE_KEY, Lane, TaskState
 from tests.support.domain.claims import race_after

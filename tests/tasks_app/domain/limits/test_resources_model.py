@@ -15,9 +15,9 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.core.claims.claims import Offer
 from tasks_app.domain.core.reconciliation import Decision
-from tasks_app.rules.rulings import Report
 from tasks_app.states import TaskState
 from tests.support.fixtures import empty_tables
 from tests.tasks_app import books

@@ -5,13 +5,13 @@ from dataclasses import replace
 import pytest
 
 from tasks_app import errors
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.cancels.standing_cancels import Criteria, StandingCancel
 from tasks_app.domain.controls import replays
 from tasks_app.domain.core.submission.submission import accept
 from tasks_app.domain.workflows.inheritance import Edits
 from tasks_app.models import Burst
-from tasks_app.rules.rulings import Report
 from tasks_app.states import TaskState
 from tests.support.domain.debounce import MINUTE, debounced, ready, successors
 from tests.tasks_app import factories as f

@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 
+from tasks_app.contract.retries import RetryPolicy
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.controls.bulk_replay import ReplayCriteria, replay_many
 from tasks_app.domain.core.reconciliation import Decision
-from tasks_app.rules.retries import RetryPolicy
-from tasks_app.rules.rulings import Report
 from tasks_app.states import REPLAYABLE, Finding, TaskState
 from tests.support.domain.consistency import assert_sound
 from tests.support.domain.debounce import MINUTE, ready

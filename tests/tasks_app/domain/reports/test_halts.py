@@ -1,8 +1,8 @@
 """Pages of halted sequences."""
 
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.reports import halts
 from tasks_app.models import SequencePlace
-from tasks_app.rules.rulings import Report
 from tests.tasks_app import factories
 
 

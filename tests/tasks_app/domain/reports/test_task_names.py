@@ -6,11 +6,11 @@ import pytest
 from django.db import OperationalError
 from prometheus_client import REGISTRY
 
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.reports.task_names import names_of
 from tasks_app.models import Queue
 from tasks_app.observability import task_metrics
 from tasks_app.observability.task_metrics import Ended, Names, Recorder, recorder
-from tasks_app.rules.rulings import Report
 from tasks_app.states import TaskState
 from tests.tasks_app import factories as f
 

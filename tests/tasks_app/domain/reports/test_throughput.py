@@ -2,6 +2,7 @@
 
 import pytest
 
+from tasks_app.contract.rulings import Report
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.reports import throughput
 from tasks_app.domain.reports.throughput import PERIODS, Figures
@@ -9,7 +10,6 @@ from tasks_app.domain.retention import is_behind, kinds, run
 from tasks_app.instants import process_now_us
 from tasks_app.observability import tallies
 from tasks_app.observability.tallies import MINUTE_US
-from tasks_app.rules.rulings import Report
 from tasks_app.states import EventType
 from tests.tasks_app.factories import SECOND, Tenant, finish, make_tenant, now, rows_of, run_one, submit
 

@@ -1,8 +1,8 @@
 """Retention keeps what a workflow or a replay needs in order not to repeat or lose a call."""
 
 from tasks_app.contract.idempotency_keys import workflow_key
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.controls import replays
-from tasks_app.rules.rulings import Report
 from tests.support.domain.retention import count, prune
 from tests.support.domain.retention import in_days as in_days
 from tests.support.domain.retention import receipts_may_outlive_tasks as receipts_may_outlive_tasks

@@ -13,6 +13,7 @@ from django.apps import apps
 from django.db import connection, transaction
 
 from tasks_app import ids
+from tasks_app.contract.rulings import Report
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain import audit, retention
 from tasks_app.domain.audit import SYSTEM, Actor
@@ -25,7 +26,6 @@ from tasks_app.domain.retention import Retention, pacing
 from tasks_app.domain.retention.pacing import rows_of_next_read
 from tasks_app.domain.upkeep import checks, row_checks
 from tasks_app.models import ActorKind, AuditEntry, Operation
-from tasks_app.rules.rulings import Report
 from tests.support.domain.plans import definition
 from tests.support.domain.retention import DAY, count, finished, prune, upgrade
 from tests.support.domain.retention import in_days as in_days

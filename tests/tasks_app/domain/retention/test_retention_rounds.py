@@ -9,11 +9,11 @@ from django.db import connection, transaction
 
 from orbit_project.serving import maintenance
 from tasks_app.contract.idempotency_keys import new_direct_key
+from tasks_app.contract.rulings import Report
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain import retention
 from tasks_app.domain.retention import Retention, kind, pacing, rounds
 from tasks_app.management.commands import orbit_prune
-from tasks_app.rules.rulings import Report
 from tasks_app.runtime import periodic
 from tests.support.domain.retention import count, finished, retain
 from tests.support.domain.retention import in_days as in_days

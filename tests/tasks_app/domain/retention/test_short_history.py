@@ -8,6 +8,7 @@ import pytest
 from orbit_project.config.configuration import ConfigurationError
 from tasks_app import ids
 from tasks_app.contract.idempotency_keys import new_direct_key, new_outbox_key
+from tasks_app.contract.rulings import Report
 from tasks_app.domain import audit, retention
 from tasks_app.domain.controls import replays
 from tasks_app.domain.core.reconciliation import Decision
@@ -18,7 +19,6 @@ from tasks_app.domain.recovery.period import has_lost
 from tasks_app.domain.retention import batches, kind, succeeded_tasks
 from tasks_app.domain.upkeep import checks, row_checks
 from tasks_app.models import AuditEntry
-from tasks_app.rules.rulings import Report
 from tests.support.domain import webhooks
 from tests.support.domain.retention import count, finished, prune, retain, upgrade
 from tests.support.domain.retention import in_days as in_days

@@ -2,10 +2,10 @@
 
 import pytest
 
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.controls import replays
 from tasks_app.domain.workflows import children, trees
-from tasks_app.rules.rulings import Report
 from tests.support.domain.retention import count, prune
 from tests.support.domain.retention import in_days as in_days
 from tests.support.domain.retention import receipts_may_outlive_tasks as receipts_may_outlive_tasks

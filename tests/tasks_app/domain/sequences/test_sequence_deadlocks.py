@@ -2,11 +2,11 @@
 
 import pytest
 
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.core.submission import submission
 from tasks_app.errors import Exhausted, FailedPrecondition
 from tasks_app.models import Task
-from tasks_app.rules.rulings import Report
 from tasks_app.states import TaskState as S
 from tests.support.domain.consistency import assert_sound
 from tests.support.domain.dead_letters import replay, undo

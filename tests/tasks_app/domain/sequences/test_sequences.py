@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from orbit_project.serving.maintenance import idle_loops
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.cancels.standing_cancels import Criteria, StandingCancel
 from tasks_app.domain.controls import run_now
@@ -17,7 +18,6 @@ from tasks_app.domain.upkeep.rechecks import recheck_sequences
 from tasks_app.domain.workflows.trees import Cancel, cancel_tasks
 from tasks_app.errors import FailedPrecondition, InvalidArgument, QueueFull
 from tasks_app.models import SequencePlace, Task, TaskSequence
-from tasks_app.rules.rulings import Report
 from tasks_app.states import TaskState as S
 from tests.support.database_proxy import Loss, When
 from tests.support.domain import plans

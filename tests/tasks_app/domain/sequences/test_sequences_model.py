@@ -11,6 +11,7 @@ from functools import partial
 import pytest
 
 from tasks_app import ids
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.core.claims.claims import Offer
 from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.upkeep import checks
@@ -19,7 +20,6 @@ from tasks_app.domain.upkeep.rechecks import recheck_sequences
 from tasks_app.errors import FailedPrecondition, RevisionConflict
 from tasks_app.models import Task, TaskSequence
 from tasks_app.rules.attempt_items import Answer
-from tasks_app.rules.rulings import Report
 from tasks_app.states import NOT_STARTED, REPLAYABLE
 from tasks_app.states import TaskState as S
 from tests.support.domain import dead_letters

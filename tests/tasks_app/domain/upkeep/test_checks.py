@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 from django.db import connection
 
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.queries.event_feed import read_feed
 from tasks_app.domain.upkeep import checks, row_checks
 from tasks_app.domain.upkeep.checks import Finding
 from tasks_app.domain.upkeep.rechecks import recheck_resource_keys
-from tasks_app.rules.rulings import Report
 from tests.tasks_app import books, factories
 from tests.tasks_app.concurrency import beside
 from tests.tasks_app.factories import (

@@ -5,6 +5,7 @@ import json
 import pytest
 from django.db import connection
 
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.controls import replays
 from tasks_app.domain.core.attempts import logs
@@ -12,7 +13,6 @@ from tasks_app.domain.core.reconciliation import Decision
 from tasks_app.domain.upkeep.erasure import erase_due
 from tasks_app.errors import FailedPrecondition, IdempotencyConflict
 from tasks_app.models import Erasure, Event
-from tasks_app.rules.rulings import Report
 from tasks_app.rules.submission_request import Debounce
 from tasks_app.states import TaskState
 from tests.tasks_app import factories as f

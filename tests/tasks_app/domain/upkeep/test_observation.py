@@ -12,12 +12,12 @@ from django.test.utils import CaptureQueriesContext
 from prometheus_client.parser import text_string_to_metric_families
 
 from tasks_app.api.views.service_views import ObservationCollector
+from tasks_app.contract.rulings import Report
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.reports import statistics
 from tasks_app.domain.upkeep import observation
 from tasks_app.domain.upkeep.observation import Observation
 from tasks_app.observability import telemetry
-from tasks_app.rules.rulings import Report
 from tests.support.domain.observation import look_again, queue_with
 from tests.support.domain.plans import come_due, make
 from tests.support.metrics_token import SCRAPER

@@ -9,6 +9,7 @@ import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.controls import replays
 from tasks_app.domain.core.attempts import attempts
@@ -20,7 +21,6 @@ from tasks_app.domain.workflows import children
 from tasks_app.domain.workflows.children import ParentWaker
 from tasks_app.domain.workflows.trees import Cancel, Scope, cancel_task
 from tasks_app.rules.attempt_items import Answer, Wait
-from tasks_app.rules.rulings import Report
 from tasks_app.runtime import hints
 from tasks_app.states import TaskState
 from tests.tasks_app import factories as f

@@ -1,10 +1,10 @@
 """A workflow that gets further between orderly stops of its workers uses up no retries."""
 
+from tasks_app.contract.retries import RetryPolicy
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.controls import replays
 from tasks_app.domain.core.claims.claims import Offer
 from tasks_app.instants import US_PER_SECOND
-from tasks_app.rules.retries import RetryPolicy
-from tasks_app.rules.rulings import Report
 from tasks_app.states import TaskState
 from tests.tasks_app import factories as f
 from tests.tasks_app.factories import Tenant

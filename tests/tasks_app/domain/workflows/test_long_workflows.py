@@ -6,6 +6,7 @@ from itertools import batched
 
 import pytest
 
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.controls import replays
 from tasks_app.domain.core.attempts import attempts
 from tasks_app.domain.core.claims.claims import Offer
@@ -17,7 +18,6 @@ from tasks_app.errors import FailedPrecondition
 from tasks_app.limits import FRAME_BYTES_MAX, KIB
 from tasks_app.models import Attempt, Step
 from tasks_app.rules.attempt_items import Answer, FetchItem, Result, StartItem, StepEvent, StepItem
-from tasks_app.rules.rulings import Report
 from tasks_app.states import Steps, TaskState
 from tests.support.domain.query_costs import assert_not_more, work_of
 from tests.tasks_app import factories as f

@@ -9,6 +9,8 @@ import pytest
 from django.apps import apps
 from django.db import connection
 
+from tasks_app.contract.retries import NEVER, RetryPolicy
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.controls import replays
 from tasks_app.domain.core.claims.claims import Offer
 from tasks_app.domain.core.reconciliation import Decision
@@ -18,8 +20,6 @@ from tasks_app.errors import FailedPrecondition
 from tasks_app.limits import KIB
 from tasks_app.models import Step
 from tasks_app.rules.attempt_items import Answer, RecordedStep, Result, StepEvent, StepItem
-from tasks_app.rules.retries import NEVER, RetryPolicy
-from tasks_app.rules.rulings import Report
 from tasks_app.states import Action, TaskState
 from tests.tasks_app import factories as f
 from tests.tasks_app.factories import SAFE, SAFE_AT_ONCE, Tenant

@@ -4,6 +4,8 @@ from functools import partial
 
 import pytest
 
+from tasks_app.contract.retries import RetryPolicy
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.controls import replays
 from tasks_app.domain.core.claims.claims import Offer
 from tasks_app.domain.queries import wait_reasons
@@ -12,8 +14,6 @@ from tasks_app.errors import AlreadyExists, FailedPrecondition, IdempotencyConfl
 from tasks_app.limits import HORIZON_MS_MAX, UNPAGED_STEPS_MAX
 from tasks_app.observability.telemetry import SIGNALS
 from tasks_app.rules.attempt_items import Answer, RecordedStep, StepEvent, StepItem
-from tasks_app.rules.retries import RetryPolicy
-from tasks_app.rules.rulings import Report
 from tasks_app.states import UNFINISHED, TaskState
 from tests.support.database_proxy import DatabaseProxy, Loss, When
 from tests.tasks_app import factories as f

@@ -2,12 +2,15 @@
 
 from typing import Any
 
-from orbit_sdk.contract import calls, limits
+from msgspec import ValidationError, json, to_builtins
+
+from orbit_sdk.contract import calls
 from orbit_sdk.contract.calls import OPTIONS, Call, is_call, is_derived
 from orbit_sdk.contract.outbox.erasures import ERASED, restored_payload
+from orbit_sdk.contract.task_fields import Retry
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.sharing.destinations import policy_of
-from orbit_sdk.encoding.jsoncodec import InvalidJson, Literal, Numbers, canonical, decode, encode_text
+from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, canonical, decode, encode_text
 from orbit_sdk.states import Policy, RetryMode
 from orbit_sdk.tasks.calls import Definition
 
@@ -71,17 +74,8 @@ def _with_defaults(members: dict[str, Any], policy: Policy | None) -> dict[str, 
     return complete
 
 
-def _complete_retry(retry: Any) -> Any:
-    if not isinstance(retry, dict):
+def _complete_retry(retry: object) -> object:
+    try:
+        return to_builtins(json.decode(encode_text(retry), type=Retry).with_defaults())
+    except ValidationError:  # Orbit will refuse it.
         return retry
-    if retry.get("mode") not in (RetryMode.SAFE, RetryMode.ON_REQUEST):
-        return {"max_attempts": 1, **retry}
-    initial = retry.get("initial_backoff_ms", limits.RETRY_INITIAL_BACKOFF_MS_DEFAULT)
-    exceeds_default_max = isinstance(initial, Literal) and float(initial) > limits.RETRY_MAX_BACKOFF_MS_DEFAULT
-    return {
-        "max_attempts": limits.RETRY_ATTEMPTS_DEFAULT,
-        "initial_backoff_ms": initial,
-        "max_backoff_ms": initial if exceeds_default_max else limits.RETRY_MAX_BACKOFF_MS_DEFAULT,
-        "multiplier": limits.RETRY_MULTIPLIER_DEFAULT,
-        **retry,
-    }

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_lookup import looks_up_queues
 from orbit_sdk.client.queue_names import look_up_again
+from orbit_sdk.client.same_calls import with_aliases
 from orbit_sdk.contract.outbox import rows
 from orbit_sdk.contract.outbox.orbit import Orbit
 from orbit_sdk.contract.outbox.pruning import Release
@@ -42,7 +43,6 @@ from orbit_sdk.errors import (
     Unauthenticated,
     UnverifiableResponse,
 )
-from orbit_sdk.tasks.calls import with_aliases
 
 # Until a row has failed this often, an unanswered request counts as an outage, without asking `_answers_probe`.
 ATTEMPTS_BEFORE_PROBE = 3

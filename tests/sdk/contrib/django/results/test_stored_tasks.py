@@ -6,10 +6,10 @@ from django.db import connection
 from orbit_sdk import WaitingFor
 from orbit_sdk.contrib.django.results.stored_tasks import OrbitTables, StoredTasks
 from orbit_sdk.tasks.reading import TagSearch
+from tasks_app.contract.rulings import Report
 from tasks_app.instants import to_datetime
 from tasks_app.models import Namespace
 from tasks_app.rules.attempt_items import Snooze, Wait
-from tasks_app.rules.rulings import Report
 from tests.support.domain.query_costs import assert_not_more, work_of
 from tests.tasks_app import factories as f
 

@@ -9,11 +9,11 @@ import pytest
 from django.conf import settings
 from django.db import connection
 
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.core.attempts import attempts, history
 from tasks_app.domain.core.claims.claims import Offer
 from tasks_app.limits import PROGRESS_EVENTS_PER_LEASE
 from tasks_app.rules.attempt_items import Answer, FinishItem, RenewItem, StartItem
-from tasks_app.rules.rulings import Report
 from tasks_app.states import Action, TaskState
 from tests.support.database_proxy import DatabaseProxy, Loss, When
 from tests.support.domain.claims import GATES as CLAIM_GATES

@@ -5,11 +5,11 @@ import json
 
 import pytest
 
+from tasks_app.contract.retries import RetryPolicy
+from tasks_app.contract.rulings import ATTEMPT_TIMEOUT, WORKER_LOST, Report, StopReason
 from tasks_app.domain.core.claims.claims import Offer
 from tasks_app.models import Attempt
 from tasks_app.rules.attempt_items import Answer
-from tasks_app.rules.retries import RetryPolicy
-from tasks_app.rules.rulings import ATTEMPT_TIMEOUT, WORKER_LOST, Report, StopReason
 from tasks_app.states import TaskState
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories as f

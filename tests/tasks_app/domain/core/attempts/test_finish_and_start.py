@@ -6,13 +6,13 @@ from typing import Any
 import pytest
 from django.conf import settings
 
+from tasks_app.contract.retries import RetryPolicy
+from tasks_app.contract.rulings import Report
 from tasks_app.databases import crash_points
 from tasks_app.domain.core.attempts import attempts
 from tasks_app.domain.core.claims.claims import Offer
 from tasks_app.domain.core.dispatch import run_cycle
 from tasks_app.rules.attempt_items import Answer, FinishItem, Result, StepEvent
-from tasks_app.rules.retries import RetryPolicy
-from tasks_app.rules.rulings import Report
 from tasks_app.states import TaskState
 from tests.support.database_proxy import DatabaseProxy, Loss, When
 from tests.support.domain.consistency import assert_sound

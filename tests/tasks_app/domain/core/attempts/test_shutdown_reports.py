@@ -5,10 +5,10 @@ import json
 import pytest
 from django.conf import settings
 
+from tasks_app.contract.retries import NEVER, RetryPolicy
+from tasks_app.contract.rulings import Report
 from tasks_app.models import Attempt
 from tasks_app.rules.attempt_items import Answer
-from tasks_app.rules.retries import NEVER, RetryPolicy
-from tasks_app.rules.rulings import Report
 from tasks_app.states import TaskState as S
 from tests.support.domain.consistency import assert_sound
 from tests.tasks_app import factories as f

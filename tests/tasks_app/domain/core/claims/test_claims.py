@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 from django.conf import settings
 
+from tasks_app.contract.rulings import Report
 from tasks_app.domain.core.claims import claims, first_read, reservation
 from tasks_app.domain.core.claims.values import Candidate, EmptyReason, Offer, in_order
 from tasks_app.domain.upkeep import checks
 from tasks_app.rules.attempt_items import Answer
-from tasks_app.rules.rulings import Report
 from tasks_app.states import TaskState
 from tests.support.database_proxy import DatabaseProxy, Loss, When
 from tests.support.domain.claims import GATES, close_queue_budget, close_queue_limit, race_after

@@ -7,8 +7,8 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from tasks_app import ids
+from tasks_app.contract.retries import RetryPolicy
 from tasks_app.domain.core.claims import claims
-from tasks_app.rules.retries import RetryPolicy
 from tasks_app.states import Lane, TaskState
 from tests.tasks_app import factories as f
 from tests.tasks_app.factories import Tenant

@@ -5,13 +5,13 @@ from typing import Final, Self
 
 from msgspec.structs import astuple
 
-from tasks_app import limits
-from tasks_app.contract.task_fields import Retry
-from tasks_app.instants import US_PER_MS
-from tasks_app.states import RetryMode
+from . import limits
+from .states import RetryMode
+from .task_fields import Retry
 
-_THROTTLE_US_MIN: Final = 100 * US_PER_MS
-THROTTLE_US_MAX: Final = 1000 * US_PER_MS
+_US_PER_MS: Final = 1000
+_THROTTLE_US_MIN: Final = 100 * _US_PER_MS
+THROTTLE_US_MAX: Final = 1000 * _US_PER_MS
 
 
 @dataclass(frozen=True)
@@ -56,7 +56,7 @@ def backoff_ms(policy: RetryPolicy, attempt_n: int, random_unit: float) -> int:
         raise ValueError("the attempt number must be at least 1 and the random value must be in [0, 1]")
     # Integers until the cap is applied: the power may be too large for a float.
     capped = min(policy.initial_backoff_ms * policy.multiplier ** (attempt_n - 1), policy.max_backoff_ms)
-    return round(capped * (1 + limits.RETRY_JITTER_RATIO * (2 * random_unit - 1)))
+    return round(capped * (1 + limits.JITTER_RATIO * (2 * random_unit - 1)))
 
 
 def retry_at(
@@ -70,7 +70,7 @@ def retry_at(
 ) -> int | None:
     """Returns the time of the next attempt, or None if that would not be before the deadline."""
     delay_ms = backoff_ms(policy, attempt_n, random_unit) if retry_after_ms is None else retry_after_ms
-    at = now_us + delay_ms * US_PER_MS
+    at = now_us + delay_ms * _US_PER_MS
     return at if deadline_at is None or at < deadline_at else None
 
 

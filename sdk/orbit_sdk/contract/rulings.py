@@ -6,8 +6,8 @@
 from dataclasses import dataclass, replace
 from enum import Enum, StrEnum
 
-from tasks_app.rules.retries import RetryPolicy, retry_at
-from tasks_app.states import AttemptState, EventType, RetryMode, TaskState
+from .retries import RetryPolicy, retry_at
+from .states import AttemptState, EventType, RetryMode, TaskState
 
 WORKER_LOST = "WORKER_LOST"
 ATTEMPT_TIMEOUT = "ATTEMPT_TIMEOUT"

@@ -75,7 +75,9 @@ def _with_defaults(members: dict[str, Any], policy: Policy | None) -> dict[str, 
 
 
 def _complete_retry(retry: object) -> object:
+    """A policy that Orbit refuses stays as it is, so that it equals no valid one."""
     try:
-        return to_builtins(json.decode(encode_text(retry), type=Retry).with_defaults())
-    except ValidationError:  # Orbit will refuse it.
+        declared = json.decode(encode_text(retry), type=Retry)
+    except ValidationError:
         return retry
+    return retry if any(declared.conflicts()) else to_builtins(declared.with_defaults())

@@ -124,7 +124,7 @@ class AnyNode(Api):
 
     def __init__(self, urls: Sequence[str], token: str, *, timeout: float) -> None:
         super().__init__(urls[0], token)
-        self._apis = itertools.cycle(Api(url, token, timeout=timeout) for url in urls)
+        self._apis = itertools.cycle([Api(url, token, timeout=timeout) for url in urls])  # Threads share it.
         self._chosen = next(self._apis)
 
     def call(self, *arguments: Any, **more: Any) -> Answer:

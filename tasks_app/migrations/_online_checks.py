@@ -15,6 +15,7 @@ logger = logging.getLogger(__name__)
 
 COPIED_ROWS_MAX: Final = 10_000  # Writes wait for a fraction of a second.
 _IS_VALIDATED: Final = "SELECT 1 FROM pg_constraint WHERE conrelid = %s::regclass AND conname = %s AND convalidated"
+_IN_SQLITE_TABLE: Final = "SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = %s AND instr(sql, %s)"
 
 
 class AddCheckOnline(migrations.AddConstraint):
@@ -62,4 +63,7 @@ class AddCheckOnline(migrations.AddConstraint):
 
     def _exists(self, model: Any, connection: Any) -> bool:
         with connection.cursor() as cursor:
+            if connection.vendor == "sqlite":  # Django's introspection cannot parse the definition of the task table.
+                cursor.execute(_IN_SQLITE_TABLE, [model._meta.db_table, f'CONSTRAINT "{self.constraint.name}"'])
+                return cursor.fetchone() is not None
             return self.constraint.name in connection.introspection.get_constraints(cursor, model._meta.db_table)

@@ -30,6 +30,7 @@ def refusal(message: str = "task.tags: is not a known field", code: str = "INVAL
 def migrate(transactional_db: None) -> Iterator[Migrate]:
     """Unapplies the data migrations, and returns a function that applies them."""
     apply = partial(call_command, "migrate", "orbit_outbox", verbosity=0)
+    apply("0025")  # A later constraint refuses what 0020 writes.
     apply("0019", fake=True)
 
     def run() -> None:
@@ -38,7 +39,8 @@ def migrate(transactional_db: None) -> Iterator[Migrate]:
         apply("0023")
 
     yield run
-    apply(fake=True)
+    apply("0025", fake=True)
+    apply()
 
 
 def test_entries_are_sent_in_their_order_and_real_refusals_stay(send: SendBatch, migrate: Migrate) -> None:

@@ -16,6 +16,7 @@ from tasks_app.domain.queries.event_feed import read_feed
 from tasks_app.domain.upkeep import checks, row_checks
 from tasks_app.domain.upkeep.checks import Finding
 from tasks_app.domain.upkeep.rechecks import recheck_resource_keys
+from tasks_app.models import Task
 from tests.tasks_app import books, factories
 from tests.tasks_app.concurrency import beside
 from tests.tasks_app.factories import (
@@ -92,7 +93,6 @@ def faults(check: str) -> str:
         ("counters", "UPDATE orbit_queue SET running = 0", "running is 0, but counting the tasks gives 1"),
         ("counters", "UPDATE orbit_application SET unfinished = 2", "unfinished is 2, but counting the tasks gives 1"),
         ("counters", "UPDATE orbit_resource_key SET held = 0", "held is 0, but counting the tasks gives 1"),
-        ("attempts", "UPDATE orbit_task SET restored_at = 99", "has the lower fencing token 1"),
         ("attempts", "DELETE FROM orbit_attempt", "was started 1 times, but its attempt numbers are []"),
         ("attempts", "UPDATE orbit_attempt SET fencing_token = 99", "its attempts have [99]"),
         (
@@ -125,6 +125,22 @@ def test_damage_to_the_rows_of_a_running_task_is_found(tenant: Tenant, check: st
     assert faults(check) == ""
     execute(damage)
     assert finding in faults(check)
+
+
+@pytest.mark.postgresql_only
+def test_a_wrong_mark_of_a_recovery_is_found_where_a_large_table_lacks_its_constraint(tenant: Tenant) -> None:
+    submit(tenant)
+    run_one(tenant)
+    (constraint,) = (one for one in Task._meta.constraints if one.name == "task_restored_at_within_fencing_token")
+    with connection.schema_editor() as editor:
+        editor.remove_constraint(Task, constraint)
+    try:
+        execute("UPDATE orbit_task SET restored_at = 99")
+        assert "has the lower fencing token 1" in faults("attempts")
+    finally:
+        execute("UPDATE orbit_task SET restored_at = NULL")
+        with connection.schema_editor() as editor:
+            editor.add_constraint(Task, constraint)
 
 
 def key_is_held_by_more_than_the_limit(tenant: Tenant) -> None:

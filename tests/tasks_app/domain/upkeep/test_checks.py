@@ -127,7 +127,7 @@ def test_damage_to_the_rows_of_a_running_task_is_found(tenant: Tenant, check: st
     assert finding in faults(check)
 
 
-@pytest.mark.postgresql_only
+@pytest.mark.postgresql_only("changes a constraint without copying the table")
 def test_a_wrong_mark_of_a_recovery_is_found_where_a_large_table_lacks_its_constraint(tenant: Tenant) -> None:
     submit(tenant)
     run_one(tenant)

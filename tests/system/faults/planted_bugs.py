@@ -53,7 +53,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "work that must not be repeated fails with its worker",
                 "failed without anybody's decision",
-                "tasks_app/rules/rulings.py",
+                "tasks_app/contract/rulings.py",
                 "return _end(TaskState.UNKNOWN, AttemptState.LOST, losses, error_code=cause)\n",
                 "return _end(TaskState.FAILED, AttemptState.LOST, losses, error_code=WORKER_LOST)\n",
             ),
@@ -154,14 +154,14 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "a task is repeated although a step is open",
                 "its work was done 2 times|failed with (?!REPORT)",
-                "tasks_app/rules/rulings.py",
+                "tasks_app/contract/rulings.py",
                 "    if running.has_open_step:\n        return _with_open_step(running, report, reason)\n",
                 "",
             ),
             Bug(
                 "who asked to cancel is forgotten when the worker is lost",
                 "although it was to be canceled|failed with REPORT_REFUSED",
-                "tasks_app/rules/rulings.py",
+                "tasks_app/contract/rulings.py",
                 "    if running.cancel_requested:\n        return StopReason.CANCEL\n",
                 "",
             ),
@@ -256,7 +256,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "one attempt more than allowed",
                 "are still READY|attempts of",
-                "tasks_app/rules/rulings.py",
+                "tasks_app/contract/rulings.py",
                 "running.attempts >= running.max_attempts",
                 "running.attempts > running.max_attempts",
             ),

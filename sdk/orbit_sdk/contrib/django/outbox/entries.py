@@ -54,6 +54,8 @@ class OutboxConflict(OrbitError):
 
     __module__ = "orbit_sdk.contrib.django.outbox"  # Stored errors contain the public path.
 
+    entry: OutboxEntry | None = None  # the entry that has the key; None if that entry is for another destination
+
 
 def database() -> str:
     """Return the alias of the outbox's database. Reads use it too, because a replica may not have an entry yet."""
@@ -140,7 +142,9 @@ def require_same_call(stored: OutboxEntry, entry: OutboxEntry, definition: Defin
     if alias_in(stored.destination) != alias_in(entry.destination):
         raise OutboxConflict(f"the key {entry.key!r} is already in the outbox for another alias in TASKS")
     if names := ", ".join(conflicting_members(stored, entry.request, definition)):
-        raise OutboxConflict(f"the key {entry.key!r} is already in the outbox with different content: {names}")
+        conflict = OutboxConflict(f"the key {entry.key!r} is already in the outbox with different content: {names}")
+        conflict.entry = stored
+        raise conflict
 
 
 def sending_priority(task: SubmitTask) -> int:

@@ -17,6 +17,7 @@ from django.utils import translation
 
 from tasks_app import errors
 from tasks_app.admin.audit import type_label
+from tasks_app.contract.states import Words
 from tests.tasks_app.admin.world import World, pages, text
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -81,8 +82,8 @@ def own_messages() -> frozenset[str]:
 def unused(messages: set[str]) -> set[str]:
     """Returns the messages that neither Orbit nor the theme can look up."""
     default_errors = {kind.default_message for kind in vars(errors).values() if hasattr(kind, "default_message")}
-    enums = [*models.TextChoices.__subclasses__(), *models.IntegerChoices.__subclasses__()]
-    choices = {str(label) for enum in enums for label in enum.labels}
+    enums = [*models.TextChoices.__subclasses__(), *models.IntegerChoices.__subclasses__(), *Words.__subclasses__()]
+    choices = {str(label) for enum in enums for _, label in enum.choices}
     theme_folder = (Path(unfold.__file__).parent,)
     theme = "".join(sources(theme_folder, ".html") + sources(theme_folder, ".py"))
     remaining = messages - own_messages() - default_errors - choices - {"- Select an option -"}  # Django's

@@ -139,6 +139,10 @@ def test_a_synchronizer_gets_through_a_backlog_although_outages_interrupt_every_
     assert web("follow_between_outages()") == [30, 0, ["REVOKED"]]
 
 
+def test_an_outage_at_a_countdown_fails_no_retry_and_no_chain(web):
+    assert web("count_down_without_clock()") == ["retried", "1", "the database is down"]
+
+
 def test_a_real_worker_is_purged_inspected_and_told_to_terminate(project, web):
     def wait_for(expression):
         eventually(lambda: web(expression) is True, timeout=SECONDS)

@@ -107,7 +107,7 @@ class _GroupBatch:
         self._write_at = time.monotonic() + BATCH_SECONDS
 
 
-_defer: ContextVar[Callable[[Outgoing], bool]] = ContextVar("orbit_celery_defer", default=lambda outgoing: False)
+_defer: ContextVar[Callable[[Outgoing], bool] | None] = ContextVar("orbit_celery_defer", default=None)
 _batch: ContextVar[_GroupBatch | None] = ContextVar("orbit_celery_batch", default=None)
 
 
@@ -118,7 +118,7 @@ def send(message: Message, queue: str) -> None:
     prepare = partial(_prepare, tenants.marked(message, scope), queue, scope, workflow_ids.key_of(message))
     outgoing = call_anywhere(prepare)  # It may make queries, which Django forbids in an event loop.
     defer = _defer.get()
-    is_deferred = defer(outgoing)
+    is_deferred = defer is not None and defer(outgoing)
     if is_deferred:
         return
     with masking_errors_of(outgoing.message):
@@ -134,6 +134,11 @@ def intercepted_by(defer: Callable[[Outgoing], bool]) -> AbstractContextManager[
     The worker uses this to commit a task's retry, or the next task of its chain, together with its result.
     """
     return _defer.set(defer)
+
+
+def may_be_deferred() -> bool:
+    """Whether a message may be written later. In a transaction, which an error may have broken, it must not."""
+    return _defer.get() is not None and not connections[entries.database()].in_atomic_block
 
 
 @contextmanager
@@ -205,7 +210,6 @@ def _insert_one(outgoing: Outgoing) -> None:
 def _insert_many(messages: Sequence[Outgoing]) -> None:
     statements.insert([_delivery_for(outgoing) for outgoing in messages])
     new_entries = [batches.new_entry(outgoing.key, outgoing.task) for outgoing in messages]
-    # The keys are new, so no stored call needs to be compared with other forms of these.
     batches.add_many(new_entries, backend=orbit_backend().alias)
     for outgoing in messages:
         note_sent(outgoing.message.id)

@@ -117,6 +117,33 @@ def follow_between_outages():
         return [before, after, list({one.state for one in results})]
 
 
+@shared_task(bind=True)
+def retry_once(self):
+    if not self.request.retries:
+        raise self.retry(countdown=5)
+    return "retried"
+
+
+def count_down_without_clock():
+    """Returns the results of a retry and of a chain whose worker cannot read the database's clock."""
+    from django.db import OperationalError
+
+    from orbit_sdk.contrib.django.outbox import clock
+    from orbit_sdk.testing import orbit_in_memory
+
+    with orbit_in_memory() as orbit:
+        results = [retry_once.delay(), (echo.s(0) | echo.si(1).set(countdown=5)).delay()]
+        with mock.patch.object(clock, "now_seconds", side_effect=OperationalError("the database is down")):
+            orbit.run_pending()
+            try:
+                echo.apply_async([1], countdown=5)
+            except OperationalError as error:
+                callers_error = str(error)
+        orbit.advance(10)
+        orbit.run_pending()
+        return [*(str(one.result) for one in results), callers_error]
+
+
 def purge_while_synchronizer_waits():
     from orbit_sdk.contrib.celery.worker.synchronizer import Synchronizer
     from orbit_sdk.contrib.django.relay import Relay

@@ -1,7 +1,7 @@
 """Groups the UNKNOWN tasks into incidents, by their cause, and applies one decision to a selection of them.
 
-A *late report* is an outcome that a worker sent after its lease had expired. A task *needs a person* unless it has an
-inquiry that is not yet overdue.
+A *late report* is an outcome that a worker sent after its lease had expired. `needs_person` is true for a task
+unless it has an inquiry that is not yet overdue.
 
 Incidents are computed from the tasks and their last attempts, so the transaction that ends a task writes nothing for
 them.

@@ -40,5 +40,6 @@ def _backoff_ms(client: OrbitClient, task: Task, ctx: Context) -> float:
     """Compute the delay that Orbit will choose before the next attempt. Attempts that waited are not failures."""
     attempts = TaskReader(client).attempts(task.task_id) if ctx.attempt > 1 else []
     failures = ctx.attempt - sum(attempt.state == "WAITING" for attempt in attempts)
+    known = {name: task.retry[name] for name in Retry.__struct_fields__}  # A later server may send more.
     # `jitter_of` derives the same number from 0 to 1 as the server does.
-    return backoff_ms(RetryPolicy.of(Retry(**task.retry)), failures, jitter_of(ctx.attempt_id))
+    return backoff_ms(RetryPolicy.of(Retry(**known)), failures, jitter_of(ctx.attempt_id))

@@ -11,6 +11,7 @@ from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import OutboxConflict
 from orbit_sdk.contrib.django.relay import Relay
+from orbit_sdk.contrib.django.relay.remote import RemoteOrbit
 from tests.support.sdk.backend import BACKEND
 
 pytestmark = pytest.mark.django_db
@@ -114,6 +115,14 @@ def test_the_relay_knows_aliases_and_refuses_another_call(project):
 
     assert project.call(project.deploy(renamed, retry=2, aliases=[f"{__name__}.confirm"])) == first
     assert project.call(project.deploy(renamed)) == project.call(project.deploy(retry=2), order=2) == ""
+
+
+@pytest.mark.parametrize("project", ["django pruned"], indirect=True)
+def test_the_relay_adds_aliases_to_a_request_of_a_later_release(project):
+    project.deploy(renamed, aliases=["old"])
+    request = f'{{"queue":"q","handler":"{__name__}.renamed","later":1.10,"payload":null}}'
+
+    assert RemoteOrbit(project.orbit).with_aliases(request) == request[:-1] + ',"aliases":["old"]}'
 
 
 def test_the_api_still_refuses_other_options_and_names_them(orbit, queue):

@@ -9,10 +9,12 @@ import logging
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from msgspec import Raw, json
+
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_lookup import looks_up_queues
 from orbit_sdk.client.queue_names import look_up_again
-from orbit_sdk.client.same_calls import with_aliases
+from orbit_sdk.contract.limits import ALIASES_MAX
 from orbit_sdk.contract.outbox import rows
 from orbit_sdk.contract.outbox.orbit import Orbit
 from orbit_sdk.contract.outbox.pruning import Release
@@ -28,7 +30,7 @@ from orbit_sdk.contract.outbox.rows import (
     queue_of,
 )
 from orbit_sdk.contrib.django.defining.submissions import aliases_of
-from orbit_sdk.contrib.django.outbox.entries import decode_request, describe, encode_request
+from orbit_sdk.contrib.django.outbox.entries import describe
 from orbit_sdk.contrib.django.sharing.pooling import release_pooled_connections
 from orbit_sdk.encoding import wire
 from orbit_sdk.errors import (
@@ -100,9 +102,9 @@ class RemoteOrbit(Orbit):
         return answer
 
     def with_aliases(self, request: str) -> str | None:
-        task = decode_request(request)
-        aliases = aliases_of(task.handler)
-        return encode_request(with_aliases(task, aliases)) if aliases else None
+        members = json.decode(request, type=dict[str, Raw])  # A later release may have written unknown ones.
+        aliases = aliases_of(json.decode(members["handler"], type=str))
+        return json.encode({**members, "aliases": aliases[:ALIASES_MAX]}).decode() if aliases else None
 
     def _is_outage(self, attempts: int) -> bool:
         # A request can also go unanswered because of its content, as when a proxy filters it. If that counted as an

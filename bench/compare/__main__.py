@@ -22,7 +22,7 @@ from bench.compare.results import Results
 from bench.compare.retention_measurement import RetentionMeasurement
 from bench.compare.systems import PROGRAMS, SYSTEMS, System
 from bench.compare.testbed import Testbed, python_of
-from bench.compare.workloads import WORKLOADS, Workload
+from bench.compare.workloads import SLOWDOWN, SLOWDOWN_MAX, WORKLOADS, Workload
 from tests.support.project_environments import EnvironmentUnavailable
 from tools.steps import ROOT
 
@@ -56,6 +56,7 @@ def parse_options() -> argparse.Namespace:
     add("--rounds", type=int, default=3, help="default: 3")
     add("--scale", type=float, default=1.0, help="multiplies the length of each measurement (default: 1)")
     add("--copies", type=int, default=8, metavar="N", help="the most instances in a fleet (default: 8)")
+    add("--slowdown", type=int, default=SLOWDOWN, metavar="N", help="of a simulated fleet (default: %(default)s)")
     add("--mysqld", type=_absolute, metavar="FILE", help="MySQL's server; without it, its workloads are skipped")
     add("--checkout", type=_absolute, default=ROOT, help="the checkout of Orbit to measure (default: this one)")
     add("--profile", choices=("gil", "wall"), help="record stacks with py-spy: of the thread with the GIL, or of all")
@@ -75,6 +76,8 @@ def parse_options() -> argparse.Namespace:
         parser.error("--rounds must be at least 1")
     if not 1 <= options.copies <= 8:
         parser.error("--copies must be from 1 to 8")
+    if not 2 <= options.slowdown <= SLOWDOWN_MAX:
+        parser.error(f"--slowdown must be from 2 to {SLOWDOWN_MAX}")
     if options.mysqld and not shutil.which(options.mysqld):
         parser.error(f"--mysqld must be a program, but {options.mysqld} is not")
     if not 0.2 <= options.scale <= 100:
@@ -88,7 +91,8 @@ def measure(options: argparse.Namespace) -> Results:
     results = initial_results(options)
     began = time.monotonic() - results.seconds
     systems = [system for system in SYSTEMS.values() if system.name in options.systems]
-    workloads = [WORKLOADS[name].with_copies_max(options.copies) for name in WORKLOADS if name in options.workloads]
+    chosen = [workload for workload in WORKLOADS.values() if workload.name in options.workloads]
+    workloads = [workload.with_copies_max(options.copies).with_slowdown(options.slowdown) for workload in chosen]
     options.directory.mkdir(parents=True, exist_ok=True)
     wanted = [
         (system, workload)
@@ -119,11 +123,13 @@ def initial_results(options: argparse.Namespace) -> Results:
     commit = _commit(options.checkout)
     if not options.resume:
         machine = f"{len(os.sched_getaffinity(0))} cores ({platform.machine()})"
-        return Results(commit, machine, options.rounds, options.scale)
+        return Results(commit, machine, options.rounds, options.scale, options.slowdown)
     earlier = Results.load(options.output / "results.json")
-    if (earlier.commit, earlier.scale) != (commit, options.scale) or options.rounds < earlier.rounds:
+    is_same_run = (earlier.commit, earlier.scale, earlier.slowdown) == (commit, options.scale, options.slowdown)
+    if not is_same_run or options.rounds < earlier.rounds:
         sys.exit(
-            f"--resume needs commit {earlier.commit}, --scale {earlier.scale:g} and --rounds {earlier.rounds} or more."
+            f"--resume needs commit {earlier.commit}, --slowdown {earlier.slowdown}, "
+            f"--scale {earlier.scale:g} and --rounds {earlier.rounds} or more."
         )
     return replace(earlier, rounds=options.rounds, skipped={})
 

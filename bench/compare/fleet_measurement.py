@@ -12,7 +12,7 @@ from pathlib import Path
 from bench.compare import records, servers
 from bench.compare.databases import PostgreSQL
 from bench.compare.delay_proxy import DELAYS_OFF, DELAYS_ON
-from bench.compare.deployment import SLOTS, START_SECONDS_MAX
+from bench.compare.deployment import START_SECONDS_MAX
 from bench.compare.measurement import Figures, Measurement
 from bench.compare.processes import Program, cpu_seconds, machine_idle_seconds, running
 from bench.compare.records import MeasurementFailed
@@ -24,7 +24,9 @@ from tools.node import bootstrap_command
 from tools.steps import run_program
 
 RAMP_SECONDS, WINDOW_SECONDS = 2.5, 12.0
-SPARE_SECONDS = 3.0  # The backlog must outlast the window, even after the workers have prefetched from it.
+RAMP_TASKS = 2.5  # The ramp lasts at least this many tasks, so that the slots no longer finish together.
+# The backlog must outlast the window, even after the workers have prefetched from it.
+SPARE_SECONDS, SPARE_TASKS = 3.0, 3
 RELAY_RATE_MAX = 300  # entries per second; it only sizes the outbox's backlog
 SERVER_COMMAND = ("-m", "django", "orbit_server")
 
@@ -64,6 +66,7 @@ class RunningFleet(ExitStack):
         self._log = testbed.output / f"{system.name}-{workload.name}.log"
         self._window_seconds = WINDOW_SECONDS * measurement.scale
         self._task_ms = self._shape.task_ms * self._shape.slowdown
+        self._ramp_seconds = max(RAMP_SECONDS, RAMP_TASKS * self._task_ms / 1000)
         self._programs: list[Program] = []
         self._proxy: Program | None = None
         self._enqueued = 0
@@ -73,6 +76,7 @@ class RunningFleet(ExitStack):
             "COMPARE_KEYS": str(self._shape.keys),
             "COMPARE_OPTIONS": json.dumps(self._shape.options),
             "COMPARE_RETRIES": str(system.retries),
+            "COMPARE_SLOTS": str(self._shape.slots),
             "COMPARE_SLOWDOWN": str(self._shape.slowdown),
             "COMPARE_TASK_MS": str(self._task_ms),
         }
@@ -92,13 +96,14 @@ class RunningFleet(ExitStack):
         self.workers += self._start_workers(copies - len(self.workers))
         self._wait_until(lambda: self.project.ready_workers() >= copies, f"{copies} instances")
         if self.project.setup.app == CELERY_APP:
-            start_children(self.workers[0], self._producer, copies * SLOTS)
+            start_children(self.workers[0], self._producer, self._slots)
 
     @contextmanager
     def loaded(self) -> Iterator[None]:
         """Provide a backlog and a slow database. Raises MeasurementFailed unless the backlog outlasts the block."""
-        seconds = RAMP_SECONDS + self._window_seconds + SPARE_SECONDS
-        self._fill(self._capacity * (seconds + SPARE_SECONDS))
+        spare_seconds = max(SPARE_SECONDS, SPARE_TASKS * self._task_ms / 1000)
+        seconds = self._ramp_seconds + self._window_seconds + spare_seconds
+        self._fill(self._capacity * (seconds + spare_seconds))
         self._set_delays(enabled=True)
         try:
             if self._shape.is_relayed:
@@ -110,7 +115,7 @@ class RunningFleet(ExitStack):
             self._set_delays(enabled=False)
 
     def measure(self) -> dict[str, float]:
-        time.sleep(RAMP_SECONDS)
+        time.sleep(self._ramp_seconds)
         before = self._totals()
         lock_seconds = self._database.lock_waits_during(self._window_seconds)
         used = {name: total - before[name] for name, total in self._totals().items()}
@@ -120,7 +125,7 @@ class RunningFleet(ExitStack):
             raise MeasurementFailed(f"no task was counted in {used['seconds']:.0f} s: {self._log}")
         figures = {
             "rate": tasks / used["seconds"],
-            "slot_idle_ms": len(self.workers) * SLOTS * used["seconds"] * 1000 / tasks - self._task_ms,
+            "slot_idle_ms": self._slots * used["seconds"] * 1000 / tasks - self._task_ms,
             "total_cpu_ms": (used["programs"] + used["database"]) * 1000 / tasks,
             "database_cpu_ms": used["database"] * 1000 / tasks,
             "machine_percent": 100 - 100 * used["idle"] / used["seconds"],
@@ -141,12 +146,16 @@ class RunningFleet(ExitStack):
             )
 
     @property
+    def _slots(self) -> int:
+        return len(self.workers) * self._shape.slots
+
+    @property
     def _capacity(self) -> float:
         """The tasks per second that the slots allow."""
-        return len(self.workers) * SLOTS * 1000 / self._task_ms
+        return self._slots * 1000 / self._task_ms
 
     def _start_workers(self, count: int) -> list[Program]:
-        return [self._start(self.project.setup.worker.format(slots=SLOTS).split()) for _ in range(count)]
+        return [self._start(self.project.setup.worker.format(slots=self._shape.slots).split()) for _ in range(count)]
 
     def _start(self, arguments: Sequence[str], *, piped: bool = False) -> Program:
         stop_signal = signal.SIGTERM if self.project.setup.is_orbit else signal.SIGKILL
@@ -166,7 +175,7 @@ class RunningFleet(ExitStack):
         finally:
             self._set_paused(paused=False)
         waiting = self._waiting()
-        self._wait_until(lambda: self._waiting() <= waiting - len(self.workers) * SLOTS, "the first tasks")
+        self._wait_until(lambda: self._waiting() <= waiting - self._slots, "the first tasks")
 
     def _set_paused(self, *, paused: bool) -> None:
         if self.project.setup.is_orbit:
@@ -219,7 +228,7 @@ class FleetWithArrivals(RunningFleet):
     @contextmanager
     def loaded(self) -> Iterator[None]:
         """Warm up the instances with one task per slot, and then slow the database down."""
-        self._enqueue(len(self.workers) * SLOTS)
+        self._enqueue(self._slots)
         self._wait_until(lambda: self.project.stored_results() == self.project.enqueued(), "the first tasks")
         self._set_delays(enabled=True)
         try:
@@ -229,8 +238,8 @@ class FleetWithArrivals(RunningFleet):
 
     def measure(self) -> dict[str, float]:
         rate = self._capacity * self._shape.load
-        first = self.project.enqueued() + round(rate * RAMP_SECONDS)
-        self._producer.send("stream_fleet", rate, RAMP_SECONDS + self._window_seconds)
+        first = self.project.enqueued() + round(rate * self._ramp_seconds)
+        self._producer.send("stream_fleet", rate, self._ramp_seconds + self._window_seconds)
         figures = super().measure() | {"arrival_rate": rate}
         self._producer.receive("stream_fleet")
         if self._shape.load < 1:  # Otherwise the wait only grows with the length of the measurement.
@@ -256,7 +265,7 @@ class SeparateServers(RunningFleet):
         super().open()
 
     def measure(self) -> dict[str, float]:
-        self._producer.send("submit_singly", self._capacity, RAMP_SECONDS + self._window_seconds)
+        self._producer.send("submit_singly", self._capacity, self._ramp_seconds + self._window_seconds)
         figures = super().measure()
         self._producer.receive("submit_singly")
         return figures

@@ -11,9 +11,9 @@ from bench.compare.workloads import (
     COMMIT_MS,
     FLEETS,
     LIGHT_RATES,
+    MANY_SLOTS,
     PACED_RATE,
     ROUND_TRIP_MS,
-    SLOWDOWN,
     WITH_PEER,
     WORKLOADS,
 )
@@ -169,12 +169,12 @@ def markdown(results: Results) -> str:
         "A backlog of short tasks",
         f"One instance runs tasks of 20 ms. A round trip takes {ROUND_TRIP_MS} ms, and a commit {COMMIT_MS} ms. "
         f"Ratios are to {BASELINE}.",
-        [short_tasks_table(results)],
+        [short_tasks_table(results), fleet_table(results, [MANY_SLOTS.name])],
     )
     parts += _section(
         "A fleet",
-        f"Except at real speed, this is a simulation that is slowed {SLOWDOWN} times. CPU time includes the database. "
-        f"Ratios are to as many instances of {BASELINE}.",
+        f"Except at real speed, this is a simulation that is slowed {results.slowdown} times. "
+        f"CPU time includes the database. Ratios are to as many instances of {BASELINE}.",
         [fleet_table(results, [workload.name for workload in FLEETS])],
     )
     parts += _section(
@@ -315,7 +315,7 @@ def fleet_panels(results: Results) -> list[dict[str, Any]]:
         for name, system in SYSTEMS.items()
         if (sizes := _fleet_sizes(results, name, "fleet"))
     ]
-    title = f"Tasks/s from a backlog\nin a simulation that is slowed {SLOWDOWN} times"
+    title = f"Tasks/s from a backlog\nin a simulation that is slowed {results.slowdown} times"
     return [{"title": title, "axis": "Instances, each with ten slots", "lines": lines}] if lines else []
 
 

@@ -6,7 +6,7 @@ from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
 from typing import Self
 
-from bench.compare.workloads import WORKLOADS, Workload
+from bench.compare.workloads import SLOWDOWN, WORKLOADS, Workload
 
 Series = tuple[str, str, str]  # a system, a workload and a figure
 
@@ -25,6 +25,7 @@ class Results:
     machine: str
     rounds: int
     scale: float = 1.0
+    slowdown: int = SLOWDOWN
     versions: dict[str, str] = field(default_factory=dict)
     seconds: float = 0
     measured: list[Result] = field(default_factory=list)

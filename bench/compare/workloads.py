@@ -10,7 +10,8 @@ LIGHT_RATES = (3, 30)  # tasks per second
 PACED_RATE = 30  # tasks per second, in `celery-worker`
 COST_KINDS = ("light", "cost", "retention")
 ROUND_TRIP_MS, COMMIT_MS = 1, 2  # of a database across a network
-SLOWDOWN = 10
+SLOWDOWN = 10  # by default
+SLOWDOWN_MAX = 50  # PostgreSQL delays a commit by at most 100 ms.
 WITH_PEER = ("orbit-django", "dj_queue")
 
 
@@ -19,6 +20,7 @@ class Fleet:
     title: str = ""
     systems: tuple[str, ...] = ("orbit-django",)
     copies: tuple[int, ...] = (8,)
+    slots: int = 10  # of each instance
     slowdown: int = SLOWDOWN
     task_ms: int = 100  # the mean, at real speed
     functions: int = 30
@@ -42,6 +44,10 @@ class Workload:
     def with_copies_max(self, copies_max: int) -> Self:
         copies = sorted({min(copies, copies_max) for copies in self.fleet.copies})
         return replace(self, fleet=replace(self.fleet, copies=tuple(copies)))
+
+    def with_slowdown(self, slowdown: int) -> Self:
+        """A workload at real speed stays as it is."""
+        return self if self.fleet.slowdown == 1 else replace(self, fleet=replace(self.fleet, slowdown=slowdown))
 
     def rounds_of(self, rounds: int) -> int:
         """The COST_KINDS take over a minute per system, and measure no rate that a slow minute would distort."""
@@ -99,6 +105,7 @@ ARRIVALS = (
 )
 _SHORT_TASK_SYSTEMS = ("orbit-django", "orbit-django-retry", "dj_queue")
 SHORT_TASKS = _fleet("short-tasks", Fleet(systems=_SHORT_TASK_SYSTEMS, copies=(1,), slowdown=1, task_ms=20))
+MANY_SLOTS = _fleet("many-slots", replace(SHORT_TASKS.fleet, title="Tasks of 20 ms, 32 slots", slots=32))
 _ALL = (
     *(Workload(f"sustained-{engine}", "sustained", engine) for engine in ENGINES),
     *(Workload(f"light-{engine}", "light", engine, tasks=1000) for engine in ENGINES),
@@ -106,6 +113,7 @@ _ALL = (
     *(Workload(f"retention-{engine}", "retention", engine) for engine in ENGINES),
     Workload("celery-worker", "celery", "postgres", tasks=300, task_ms=20),
     SHORT_TASKS,
+    MANY_SLOTS,
     *FLEETS,
     *ARRIVALS,
 )

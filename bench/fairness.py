@@ -22,7 +22,7 @@ from bench.workloads import (
     drain_queued,
     running_worker,
 )
-from tasks_app.rules.key_choice import ROUND
+from tasks_app.contract.key_choice import ROUND
 from tests.support.waiting import eventually
 from tools.node import Node
 

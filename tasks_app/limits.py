@@ -13,8 +13,6 @@ REFUSAL_SECONDS = 1.0  # A refusal at a limit is delayed this long, because clie
 
 # -- Tasks
 PROGRESS_EVENTS_PER_LEASE = 6  # the most events that one attempt's progress writes in the duration of a lease
-HORIZON_DAYS_MAX = 3_650  # how far ahead a task may be due or end
-AGED_STEP_SECONDS = 30  # the head start of one priority level under AGED
 
 YIELD_JITTER_RATIO = 0.2  # of the delay after which a yielded task becomes visible again
 

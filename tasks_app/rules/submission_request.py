@@ -12,14 +12,13 @@ import hashlib
 import json
 import re
 from collections.abc import Sequence
-from typing import Annotated, Any, Final, NamedTuple
+from typing import Annotated, Any, Final
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import asdict
 
 from tasks_app import limits
 from tasks_app.contract.calls import Call, is_call
 from tasks_app.contract.declarations import (
-    Fault,
     Message,
     between,
     child_path,
@@ -28,14 +27,14 @@ from tasks_app.contract.declarations import (
     value_faults,
 )
 from tasks_app.contract.decoding import text_of
-from tasks_app.contract.outbox.rows import followed_wait_ms, remaining_wait_ms
 from tasks_app.contract.retries import NEVER, RetryPolicy
+from tasks_app.contract.start_times import OpenGroup, time_faults
 from tasks_app.contract.task_fields import CONTINUE as CONTINUE
 from tasks_app.contract.task_fields import HALT, PAYLOAD_SIZE, TaskRequest
 from tasks_app.contract.task_fields import Debounce as Debounce
 from tasks_app.errors import InvalidArgument, OrbitError
 from tasks_app.ids import NO_ID
-from tasks_app.instants import US_PER_MS, parse_rfc3339
+from tasks_app.instants import parse_rfc3339
 from tasks_app.states import Policy
 from tasks_app.wire.strict_json import (
     JsonValue,
@@ -130,53 +129,7 @@ def semantic_fault(request: SubmitRequest, policy: Policy) -> OrbitError | None:
 
 
 def time_fault(request: SubmitRequest, now_us: int, group: OpenGroup | None = None) -> OrbitError | None:
-    faults = []
-    if request.available_at is not None and request.available_at > now_us + limits.HORIZON_MS_MAX * US_PER_MS:
-        faults.append(Fault("available_at", f"must be at most {limits.HORIZON_DAYS_MAX:,} days ahead"))
-    available_at, deadline_at = resolve_times(request, now_us, group)
-    if deadline_at is not None and deadline_at <= available_at:
-        faults.append(Fault("expires_in_ms", "must end after the task is available"))
-    return error_of([fault.at(request.path) for fault in faults])
-
-
-def resolve_times(
-    request: SubmitRequest, now_us: int, group: OpenGroup | None = None, *, enqueued_at: int | None = None
-) -> tuple[int, int | None]:
-    """Returns `available_at` and `deadline_at` of the task, if it is accepted at `now_us`.
-
-    A start in the past means now. With `enqueued_at`, the delay and the expiry count from when the call was written to
-    an outbox, so the deadline may already have passed. The age of the debounce `group` can shorten the debounce wait.
-    """
-    called_at = time_of_call(now_us, enqueued_at)
-    available_at = max(called_at + (request.delay_ms or 0) * US_PER_MS, now_us)
-    if request.available_at is not None:
-        available_at = max(request.available_at, now_us)
-    if request.debounce is not None:
-        outbox_ms = (now_us - called_at) // US_PER_MS
-        # The time in the outbox counts toward the debounce wait, although a late call still waits briefly.
-        wait_ms = remaining_wait_ms(request.debounce.wait_ms, outbox_ms=outbox_ms, expires_in_ms=request.expires_in_ms)
-        available_at = due_at(replace(request.debounce, wait_ms=wait_ms), now_us, group)
-    deadline_at = None if request.expires_in_ms is None else called_at + request.expires_in_ms * US_PER_MS
-    return available_at, deadline_at
-
-
-def held_until(
-    request: SubmitRequest, now_us: int, group: OpenGroup | None, called_at: int, deadline_at: int | None
-) -> int:
-    """Returns until when a debounced task waits for a newer call that is in its outbox, or 0 if it does not."""
-    if request.debounce is None:
-        return 0
-    wait_ms = followed_wait_ms(
-        burst_ms=0 if group is None else (called_at - group.began_at) // US_PER_MS,
-        max_wait_ms=request.debounce.max_wait_ms,
-        left_ms=None if deadline_at is None else (deadline_at - now_us) // US_PER_MS,
-    )
-    return 0 if wait_ms is None else now_us + wait_ms * US_PER_MS
-
-
-def time_of_call(now_us: int, enqueued_at: int | None) -> int:
-    """Returns when the call was made, but no later than now, because the sender's clock may be ahead."""
-    return now_us if enqueued_at is None else min(enqueued_at, now_us)
+    return error_of([fault.at(request.path) for fault in time_faults(request, now_us, group)])
 
 
 def unique_key_after_edit(key: str | None, payload: str, edited: str) -> str | None:
@@ -255,23 +208,3 @@ def priority_range(policy: Policy) -> tuple[int, int]:
 
 
 _PRIORITY_RULES: Final = {policy: between(*priority_range(policy)) for policy in Policy}
-
-
-class OpenGroup(NamedTuple):
-    """A debounce group whose newest task has never started, so that the next submit replaces it."""
-
-    task_id: str
-    began_at: int
-    due_at: int
-
-
-def due_at(debounce: Debounce, now_us: int, group: OpenGroup | None) -> int:
-    """Each debounced call restarts the wait, until `max_wait_ms` after the first of its group."""
-    after_wait = now_us + debounce.wait_ms * US_PER_MS
-    if group is None or debounce.max_wait_ms is None:
-        return after_wait
-    latest = group.began_at + debounce.max_wait_ms * US_PER_MS
-    # An overdue group keeps its past due time. If each call made it due now, it would go to the back of the queue every
-    # time, and never run. `earliest` keeps a call with a shorter `max_wait_ms` from making it due earlier.
-    earliest = min(now_us, group.due_at)
-    return max(earliest, min(after_wait, latest))

@@ -48,7 +48,7 @@ def choose[T: Tiered](
     """
     waiting = {contender.key: deque(tasks.get(contender.key, ())) for contender in contenders}
     heap = [
-        (waiting[contender.key][0].tier, _rank(contender), contender)
+        (waiting[contender.key][0].tier, rank_of(contender), contender)
         for contender in contenders
         if waiting[contender.key]
     ]
@@ -68,7 +68,7 @@ def choose[T: Tiered](
             # `turn_at` only breaks ties, so any value that is later than all others will do.
             contender = _served(contender, turn, turn_at=latest_turn_at + len(chosen))
         if waiting[contender.key] and contender.allowance != 0:
-            heapq.heappush(heap, (waiting[contender.key][0].tier, _rank(contender), contender))
+            heapq.heappush(heap, (waiting[contender.key][0].tier, rank_of(contender), contender))
     return chosen
 
 
@@ -167,7 +167,7 @@ def demand(tiers: Mapping[int, Sequence[Contender]], *, limit: int, urgent_limit
         tier_limit = min(limit, urgent_limit) if tier < 0 else limit
         room = max(0, tier_limit - slots_of_earlier_tiers)
         # The rank of a key that may have been served in an earlier tier is unknown, so it does not count as a rival.
-        rivals = sorted(_rank(contender) for contender in contenders if contender.key not in keys_of_earlier_tiers)
+        rivals = sorted(rank_of(contender) for contender in contenders if contender.key not in keys_of_earlier_tiers)
         for contender in contenders:
             tasks_max[contender.key, tier] = _most_tasks(
                 contender, rivals, room, is_rival=contender.key not in keys_of_earlier_tiers
@@ -184,7 +184,7 @@ class _Rank(NamedTuple):
     name: str  # makes the order total; no key is empty
 
 
-def _rank(contender: Contender) -> _Rank:
+def rank_of(contender: Contender) -> _Rank:
     share = share_of(contender.running, contender.weight)
     return _Rank(share, contender.turn, contender.turn_at, contender.key or "")
 
@@ -199,7 +199,7 @@ def _most_tasks(contender: Contender, rivals: Sequence[_Rank], room: int, *, is_
 
     `rivals` has the sorted ranks of the competing keys. `is_rival` says whether this key's own rank is among them.
     """
-    count, rank = 0, _rank(contender)
+    count, rank = 0, rank_of(contender)
     ahead = bisect_left(rivals, rank)
     while count + ahead < room and count != contender.allowance:
         count += 1

@@ -10,19 +10,18 @@ full. One start counts as `per_us` units in a `StartBudget`, and as `TOKENS_PER_
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
+from tasks_app.contract import key_choice
+from tasks_app.contract.key_choice import Key, Position, RoundRobin
+from tasks_app.contract.start_budgets import StartBudget
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query, insert_statement
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.fairness.changes import Group, KeyChange, KeyChanges, QueueChanges
 from tasks_app.domain.limits import key_gates, resource_keys
 from tasks_app.domain.limits.key_gates import TOKENS_PER_START, Defaults, KeyGate
-from tasks_app.domain.limits.quotas import StartBudget
 from tasks_app.domain.limits.start_limits import KeyLimit
-from tasks_app.rules import key_choice
-from tasks_app.rules.key_choice import Key, Position, RoundRobin
 from tasks_app.states import Lane
 
 # Values of `opens_at`, other than the time at which a start rate or a hold allows the next start.
@@ -245,10 +244,10 @@ def _admit(gate: KeyGate, change: KeyChange, now_us: int) -> KeyGate:
     """Spends the transaction's starts, or raises KeyLimit. The gate already counts the claimed tasks."""
     budget = gate.budget
     if change.starts and budget is not None:
-        level = budget.level_now(now_us) - change.starts * budget.per_us
-        if level < 0:
+        budget = budget.after(change.starts, now_us)
+        if budget.level < 0:
             raise KeyLimit
-        gate = gate._replace(budget=replace(budget, level=level, level_at=max(now_us, budget.level_at)))
+        gate = gate._replace(budget=budget)
     if change.claimed:
         allowance = gate.allowance(now_us)
         if allowance is not None and allowance < 0:

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
+from tasks_app.contract.key_choice import Key, RoundRobin, ServedKey
 from tasks_app.domain.limits.resource_keys import Opened
-from tasks_app.rules.key_choice import Key, RoundRobin, ServedKey
 from tasks_app.states import Lane
 
 

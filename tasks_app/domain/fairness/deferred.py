@@ -12,12 +12,12 @@ from collections.abc import Collection, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
+from tasks_app.contract.key_choice import ServedKey
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Restart, Tx
 from tasks_app.domain.fairness.changes import KeyChanges
 from tasks_app.domain.limits import count_parts, key_gates
-from tasks_app.rules.key_choice import ServedKey
 
 CHANGES_MAX: Final = 500  # unwritten keys and turns of one queue; beyond this, transactions wait for its lock
 

@@ -9,6 +9,8 @@ from dataclasses import replace
 from itertools import chain
 from typing import Final, NamedTuple
 
+from tasks_app.contract import key_choice
+from tasks_app.contract.key_choice import Contender, Key
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx
@@ -21,8 +23,6 @@ from tasks_app.domain.fairness.changes import Group
 from tasks_app.domain.fairness.key_index import Backlog, FirstKeys, read_first_keys
 from tasks_app.domain.limits import key_gates
 from tasks_app.domain.limits.queue_limits import is_scarce
-from tasks_app.rules import key_choice
-from tasks_app.rules.key_choice import Contender, Key
 
 _READS_MAX = 4  # how often a queue's keys are read, if they keep turning out to be closed or to have no task
 

@@ -9,6 +9,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import chain
 from typing import Any, NamedTuple
 
+from tasks_app.contract import key_choice
+from tasks_app.contract.key_choice import Contender, Key, Position, RoundRobin
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx
@@ -21,8 +23,6 @@ from tasks_app.domain.fairness import backlogs, deferred
 from tasks_app.domain.fairness.changes import Group, KeyChange
 from tasks_app.domain.limits import key_gates
 from tasks_app.domain.limits.key_gates import Defaults, KeyGate, KeyRow
-from tasks_app.rules import key_choice
-from tasks_app.rules.key_choice import Contender, Key, Position, RoundRobin
 from tasks_app.states import Lane
 
 _DUE_KEYS_MAX = 64

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+from tasks_app.contract import key_choice
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx
@@ -15,7 +16,6 @@ from tasks_app.domain.fairness.changes import Group, KeyChange, KeyChanges
 from tasks_app.domain.limits import key_gates
 from tasks_app.domain.limits.key_gates import Defaults, KeyRow
 from tasks_app.domain.limits.quotas import CounterWrites
-from tasks_app.rules import key_choice
 from tasks_app.states import LEASED, Lane, TaskState
 
 

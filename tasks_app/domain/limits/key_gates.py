@@ -7,10 +7,10 @@ from collections.abc import Collection, Mapping, Sequence
 from enum import Enum
 from typing import Any, Final, NamedTuple
 
+from tasks_app.contract.start_budgets import StartBudget
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.limits.quotas import StartBudget
 from tasks_app.instants import US_PER_MS
 from tasks_app.states import TaskState
 

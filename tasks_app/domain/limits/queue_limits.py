@@ -10,11 +10,11 @@ paused ones, whose tasks then delay no others.
 from collections.abc import Collection, Sequence
 from typing import Any, Final, NamedTuple
 
+from tasks_app.contract.start_budgets import StartBudget
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Preparable, Query
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.limits import key_gates
-from tasks_app.domain.limits.quotas import StartBudget
 
 # To follow `FROM orbit_queue q`. It gives one row per paused handler, or a single row with a NULL `h.handler_ref`.
 PAUSED_HANDLERS_JOIN_SQL: Final = (

@@ -11,11 +11,11 @@ A decrement is never rejected: a counter that is too low stays at 0, and the tas
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
 from types import MappingProxyType
-from typing import Any, NamedTuple, Self
+from typing import Any, NamedTuple
 
+from tasks_app.contract.start_budgets import StartBudget
 from tasks_app.databases.dialect import Preparable, Query, placeholders
 from tasks_app.databases.transactions import Restart, Tx
 from tasks_app.domain.limits import count_parts
@@ -174,38 +174,6 @@ def lock_queue_rows(tx: Tx, queue_ids: Collection[str]) -> None:
     """Locks them in ID order, to avoid deadlocks."""
     queues = f"orbit_queue{tx.dialect.force_primary_key()} WHERE queue_id IN ({placeholders(queue_ids)})"
     tx.rows(f"SELECT 1 FROM {queues} ORDER BY queue_id{tx.dialect.for_update()}", sorted(queue_ids))
-
-
-@dataclass(frozen=True, slots=True)
-class StartBudget:
-    """A token bucket that has room for `starts` starts, and refills evenly over `per_us`.
-
-    `level` is its content at the time `level_at`. To keep it an integer, one start counts as `per_us` units.
-    """
-
-    starts: int
-    per_us: int
-    level: int
-    level_at: int
-
-    @classmethod
-    def of(cls, starts: int | None, per_ms: int | None, level: int, level_at: int) -> Self | None:
-        return None if starts is None or per_ms is None else cls(starts, per_ms * 1000, level, level_at)
-
-    def level_now(self, now_us: int) -> int:
-        # If the clock went backwards (for example after a database failover), the level stays unchanged.
-        return min(self.starts * self.per_us, self.level + max(0, now_us - self.level_at) * self.starts)
-
-    def left(self, now_us: int) -> int:
-        return self.level_now(now_us) // self.per_us
-
-    def next_at(self, now_us: int, starts: int = 1) -> int:
-        """Returns the earliest time at which this many starts are available. They must fit into the bucket."""
-        missing = starts * self.per_us - self.level_now(now_us)
-        if missing <= 0:
-            return now_us
-        refill_us = -(-missing // self.starts)
-        return now_us + refill_us
 
 
 def columns_of(settings: Mapping[str, Any], budget: StartBudget | None, now_us: int) -> dict[str, Any]:

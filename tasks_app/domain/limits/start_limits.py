@@ -9,12 +9,13 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
+from tasks_app.contract.start_budgets import StartBudget
 from tasks_app.databases.dialect import Query, placeholders
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.limits import key_gates
 from tasks_app.domain.limits.key_gates import KeyGate
 from tasks_app.domain.limits.queue_limits import GATE_COLUMNS, Gate, QueueLimits, gates_from
-from tasks_app.domain.limits.quotas import Counters, RunningLimit, StartBudget, spend_statement
+from tasks_app.domain.limits.quotas import Counters, RunningLimit, spend_statement
 
 
 class BudgetConflict(Exception):

@@ -19,6 +19,7 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from tasks_app.contract.outbox.rows import Position
+from tasks_app.contract.start_times import OpenGroup, start_of_group
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import insert_statement
 from tasks_app.databases.transactions import Tx
@@ -27,8 +28,7 @@ from tasks_app.domain.core.ledger.transitions import Ledger
 from tasks_app.domain.core.records.rows import TaskRow
 from tasks_app.domain.core.submission.values import KeyTaken, NewTask
 from tasks_app.domain.merging.merged_calls import MergingCall
-from tasks_app.instants import US_PER_MS
-from tasks_app.rules.submission_request import OpenGroup, SubmitRequest, resolve_times
+from tasks_app.rules.submission_request import SubmitRequest
 from tasks_app.runtime.hints import HintKind
 from tasks_app.states import NOT_STARTED, UNFINISHED, EventType, TaskState
 
@@ -99,13 +99,10 @@ class DebounceGroups:
             self.replaced[task.task_id] = _Replacement(group.task_id, submission.actor)
             self.merging_calls.append(MergingCall(group.task_id, group.task_id, task.task_id, task.tags))
             return
-        # A new group begins at the time of the call. That is earlier than now if the call has waited in an outbox.
-        due_at, _ = resolve_times(submission.request, task.created_at, enqueued_at=submission.periods_start_at)
-        began_at = due_at - debounce.wait_ms * US_PER_MS
+        began_at = start_of_group(submission.request, task.created_at, group, enqueued_at=submission.periods_start_at)
         if group is not None:
             self.replaced[group.task_id] = _Replacement(task.task_id, submission.actor)
             self.merging_calls.append(MergingCall(group.task_id, task.task_id, task.task_id, task.tags))
-            began_at = group.began_at
         # A call without an outbox keeps the group's position, so that late calls are still recognized.
         position = self._positions[group_id] = submission.position or latest_position
         self.follows[task.task_id] = self._last_started.get(group_id)

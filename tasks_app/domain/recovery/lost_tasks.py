@@ -25,6 +25,7 @@ from msgspec import structs
 from tasks_app import ids
 from tasks_app.contract.idempotency_keys import is_outbox_key
 from tasks_app.contract.outbox.rows import Position
+from tasks_app.contract.start_times import resolve_times
 from tasks_app.databases import crash_points
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import database_now_us
@@ -41,7 +42,7 @@ from tasks_app.domain.tenants.credentials import Principal, operator_of
 from tasks_app.errors import InvalidArgument, OrbitError, Unavailable
 from tasks_app.instants import US_PER_MS, from_datetime
 from tasks_app.models import IdempotencyRecord, Operation, Plan, PlanVersion, Task
-from tasks_app.rules.submission_request import SubmitRequest, resolve_times
+from tasks_app.rules.submission_request import SubmitRequest
 
 BATCH_ENTRIES: Final = 100
 

@@ -7,12 +7,13 @@ from typing import Any, Final
 
 from tasks_app import ids, limits
 from tasks_app.contract.declarations import printable_fault
+from tasks_app.contract.start_budgets import StartBudget
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.fairness import backlogs
 from tasks_app.domain.limits import count_parts, resource_keys
-from tasks_app.domain.limits.quotas import StartBudget, columns_of
+from tasks_app.domain.limits.quotas import columns_of
 from tasks_app.errors import InvalidArgument, NotFound, first_or_not_found, require_range
 from tasks_app.instants import from_datetime, to_datetime
 from tasks_app.models import Application, EventHead, Namespace, Queue, ResourceKey

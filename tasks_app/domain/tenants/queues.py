@@ -17,6 +17,7 @@ from msgspec.structs import asdict, astuple, replace
 from tasks_app import ids, limits
 from tasks_app.contract.declarations import Fault, Message, Name, between, choice, doc, printable_fault, value_faults
 from tasks_app.contract.limits import ID_AS_QUEUE_NAME
+from tasks_app.contract.start_budgets import StartBudget
 from tasks_app.contract.task_fields import Priority
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction, run_insert_transaction, run_transaction
 from tasks_app.domain import audit
@@ -25,7 +26,7 @@ from tasks_app.domain.fairness import backlogs, key_settings
 from tasks_app.domain.fairness.changes import KeyChanges
 from tasks_app.domain.limits import count_parts
 from tasks_app.domain.limits.key_gates import KeySettings
-from tasks_app.domain.limits.quotas import StartBudget, columns_of
+from tasks_app.domain.limits.quotas import columns_of
 from tasks_app.domain.tenants.applications import budget_of
 from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.errors import (

@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 import pytest
 
-from tasks_app.rules import key_choice
-from tasks_app.rules.key_choice import ROUND, Contender
+from tasks_app.contract import key_choice
+from tasks_app.contract.key_choice import ROUND, Contender
 
 SEEDS = range(400)
 

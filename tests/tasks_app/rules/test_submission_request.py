@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tasks_app.contract.retries import NEVER, RetryPolicy
+from tasks_app.contract.start_times import resolve_times
 from tasks_app.contract.task_fields import TaskRequest
 from tasks_app.errors import InvalidArgument, PayloadTooLarge
 from tasks_app.instants import parse_rfc3339
@@ -17,7 +18,6 @@ from tasks_app.rules.submission_request import (
     digest,
     read_batch,
     read_task,
-    resolve_times,
     semantic_fault,
     time_fault,
 )

@@ -30,8 +30,6 @@ ROW_BYTES = 512  # the room for a row's members beside its task or payload
 CANCEL_REFUSED = "CANCEL_REFUSED"  # The tombstone was not permitted, so Orbit may have the task from another relay.
 REORDER_US_MAX = 10_000_000  # the most by which a row can have been written after one with a higher position
 TIME_US_MAX = 2**53  # in the year 2255
-LATE_WAIT_MS = 10_000  # the longest that a call still waits in Orbit after spending its whole wait in an outbox
-FOLLOWED_WAIT_MS = 10_000  # how long a followed call waits for its successor, which may be canceled or refused
 _FINAL_CODES = {
     *("INVALID_ARGUMENT", "PAYLOAD_TOO_LARGE", "NOT_FOUND", "PERMISSION_DENIED"),
     *("FAILED_PRECONDITION", "IDEMPOTENCY_CONFLICT", "ALREADY_EXISTS"),
@@ -151,31 +149,6 @@ def _queue_member(request: str) -> tuple[str, int, int]:
         if member["name"] == '"queue"' and isinstance(value, str):
             return value, member.start("name"), end
     raise Unsendable("INVALID_ARGUMENT", "task.queue: must be the name or the id of a queue, in valid JSON")
-
-
-def remaining_wait_ms(wait_ms: int, *, outbox_ms: int, expires_in_ms: int | None) -> int:
-    """Return how much of its wait a debounced call has left after `outbox_ms` in an outbox.
-
-    It always waits briefly, because a newer call that should replace it may be about to commit.
-    """
-    left_ms = None if expires_in_ms is None else expires_in_ms - outbox_ms
-    return max(wait_ms - outbox_ms, _before_deadline(min(wait_ms, LATE_WAIT_MS), left_ms))
-
-
-def followed_wait_ms(*, burst_ms: int, max_wait_ms: int | None, left_ms: int | None) -> int | None:
-    """Return how long a followed call waits at least. It was made `burst_ms` after the start of its burst.
-
-    `left_ms` is the time until its deadline. The result is None if the burst was overdue even at the call, or else a
-    stream of calls would never run.
-    """
-    if max_wait_ms is not None and burst_ms >= max_wait_ms:
-        return None
-    return _before_deadline(FOLLOWED_WAIT_MS, left_ms)
-
-
-def _before_deadline(wait_ms: int, left_ms: int | None) -> int:
-    """Limit an added wait to half of the time until the call's deadline, so that the call can still start."""
-    return wait_ms if left_ms is None else min(wait_ms, max(0, left_ms) // 2)
 
 
 def is_too_old(code: str, message: str) -> bool:

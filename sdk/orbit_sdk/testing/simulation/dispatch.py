@@ -6,15 +6,16 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
 
+from orbit_sdk.contract.key_choice import Key
+from orbit_sdk.contract.limits import AGED_STEP_SECONDS
 from orbit_sdk.encoding.text_forms import format_instant
 from orbit_sdk.states import ENDS, Policy, TaskState
-from orbit_sdk.testing.simulation.fairness import Key
 from orbit_sdk.testing.simulation.ordering import halts, heads, waits_for_other_run
 from orbit_sdk.testing.simulation.rows import QueueRow, TaskRow
 from orbit_sdk.testing.simulation.selections import is_retrying
 from orbit_sdk.testing.simulation.store import Store
 
-_AGED_STEP = timedelta(seconds=30)  # the head start for each level of priority
+_AGED_STEP = timedelta(seconds=AGED_STEP_SECONDS)
 
 
 def start_next(store: Store, can_run: Callable[[TaskRow], object]) -> TaskRow | None:

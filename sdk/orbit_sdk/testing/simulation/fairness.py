@@ -1,17 +1,15 @@
 """The fairness keys of one queue: their settings, start rates and scheduling order."""
 
-import math
+import itertools
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
-from datetime import datetime, timedelta
-from fractions import Fraction
+from datetime import datetime
 from typing import Any
 
+from orbit_sdk.contract.key_choice import Contender, Key, Position, RoundRobin, next_turn, rank_of
+from orbit_sdk.contract.start_budgets import StartBudget
 from orbit_sdk.encoding.text_forms import format_instant
-
-Key = str | None  # None stands for the tasks without a key
-
-_MICROSECOND = timedelta(microseconds=1)
+from orbit_sdk.testing.simulation.times import microseconds_of, moment_of
 
 
 @dataclass(frozen=True)
@@ -24,41 +22,28 @@ class KeySettings:
     paused: bool = False
 
 
-@dataclass(frozen=True)
-class _Bucket:
-    """The starts that a key had left at a point in time. A key without a bucket has all of them."""
-
-    starts: Fraction
-    at: datetime
-
-    def left(self, rate: Mapping[str, int], now: datetime) -> Fraction:
-        refilled = Fraction(max(0, (now - self.at) // _MICROSECOND) * rate["starts"], rate["per_ms"] * 1000)
-        return min(Fraction(rate["starts"]), self.starts + refilled)
-
-
 class QueueKeys:
-    """Chooses the key with the fewest running tasks for its weight, and breaks ties by stride scheduling.
+    """Chooses among keys as a server does (`contract.key_choice`).
 
-    The lowest *pass* goes first. After a start, a key's next pass is the highest one that has started (the *virtual
-    time*) plus 1 / weight. For each start, call `sync_ready_keys`, then `choose` among the keys without a
-    `waiting_reason`, and then `count_start`. `defaults` has the queue's limits for each key.
+    For each start, call `sync_ready_keys`, then `choose` among the keys without a `waiting_reason`, and then
+    `count_start`. `defaults` has the queue's limits for each key.
     """
 
     def __init__(self) -> None:
         self.overrides: dict[str, KeySettings] = {}
         self.holds: dict[str, datetime] = {}
-        self._buckets: dict[str, _Bucket] = {}
-        self._passes: dict[Key, Fraction] = {None: Fraction(1)}  # in order of assignment, which breaks ties
-        self._virtual_time = Fraction(0)
+        self._budgets: dict[str, StartBudget] = {}  # A key without one has all its starts.
+        self._turn_numbers = itertools.count(1)
+        self._round_robin = RoundRobin(clock=0, positions={})
+        self._round_robin.positions[None] = self._as_newcomer(None)
 
     def change(self, key: str, settings: KeySettings, defaults: KeySettings, *, now: datetime) -> None:
         # A key that has used part of its start rate keeps what is left.
-        bucket = self._buckets.pop(key, None)
-        rate = self.effective(key, defaults).start_rate
-        if bucket is not None and rate is not None:
-            left = bucket.left(rate, now)
-            if left < rate["starts"]:
-                self._buckets[key] = _Bucket(left, now)
+        now_us = microseconds_of(now)
+        budget = self._budget(key, defaults, now_us)
+        self._budgets.pop(key, None)
+        if budget is not None and budget.left(now_us) < budget.starts:
+            self._budgets[key] = budget.after(0, now_us)
         if settings == KeySettings():
             self.overrides.pop(key, None)
         else:
@@ -81,42 +66,55 @@ class QueueKeys:
         if settings.max_running is not None and running >= settings.max_running:
             detail = {"fairness_key": key, "running": running, "max_running": settings.max_running}
             return {"reason": "KEY_LIMIT", "detail": detail}
-        rate = settings.start_rate
-        if rate is None:
-            return None
-        left = self._starts_left(key, rate, now)
-        if left < 1:
-            refill_us = math.ceil((1 - left) * rate["per_ms"] * 1000 / rate["starts"])
-            next_at = now + refill_us * _MICROSECOND
-            return {"reason": "KEY_START_RATE", "detail": {"fairness_key": key, "next_at": format_instant(next_at)}}
+        now_us = microseconds_of(now)
+        budget = self._budget(key, defaults, now_us)
+        if budget is not None and budget.left(now_us) < 1:
+            next_at = format_instant(moment_of(budget.next_at(now_us)))
+            return {"reason": "KEY_START_RATE", "detail": {"fairness_key": key, "next_at": next_at}}
         return None
 
     def sync_ready_keys(self, ready: Collection[Key]) -> None:
-        """Drop the passes of idle keys, and give one to each key that is new or whose weight was raised."""
-        self._passes = {key: next_pass for key, next_pass in self._passes.items() if key is None or key in ready}
+        """Drop the turns of idle keys, and give one to each key that is new or whose weight was raised."""
+        earlier = self._round_robin.positions
+        positions = self._round_robin.positions = {None: earlier[None]}
         for key in ready:
-            next_pass = self._virtual_time + self._stride(key)
-            if key not in self._passes or next_pass < self._passes[key]:
-                self._passes.pop(key, None)
-                self._passes[key] = next_pass
+            newcomer = self._as_newcomer(key)
+            positions[key] = min(earlier.get(key, newcomer)._replace(weight=newcomer.weight), newcomer)
 
     def choose(self, competing: Collection[Key], running: Mapping[Key, int]) -> Key:
-        def rank(key: Key) -> tuple[Fraction, Fraction, bool]:
-            running_per_weight = running[key] * self._stride(key)
-            return running_per_weight, self._passes[key], key is not None  # The tasks without a key win a tie.
-
-        return min((key for key in self._passes if key in competing), key=rank)
+        contenders = (
+            Contender(key, position.weight, running[key], position.turn, position.turn_at)
+            for key, position in self._round_robin.positions.items()
+            if key in competing
+        )
+        return min(contenders, key=rank_of).key
 
     def count_start(self, key: Key, defaults: KeySettings, *, has_more: bool, now: datetime) -> None:
-        self._virtual_time = max(self._virtual_time, self._passes.pop(key))
-        if has_more or key is None:
-            self._passes[key] = self._virtual_time + self._stride(key)
-        if key is not None and (rate := self.effective(key, defaults).start_rate) is not None:
-            self._buckets[key] = _Bucket(self._starts_left(key, rate, now) - 1, now)
+        self._round_robin.serve(key)
+        if key is None:
+            return
+        positions = self._round_robin.positions
+        served = positions.pop(key)
+        if has_more:
+            positions[key] = served._replace(turn_at=next(self._turn_numbers))
+        now_us = microseconds_of(now)
+        if (budget := self._budget(key, defaults, now_us)) is not None:
+            self._budgets[key] = budget.after(1, now_us)
 
-    def _stride(self, key: Key) -> Fraction:
-        settings = None if key is None else self.overrides.get(key)
-        return Fraction(1, 1 if settings is None else settings.weight)
+    def _as_newcomer(self, key: Key) -> Position:
+        clock = self._round_robin.clock
+        if key is None:  # The tasks without a key win a tie.
+            return Position(next_turn(clock, weight=1), turn_at=0, weight=1)
+        weight = self.overrides.get(key, KeySettings()).weight
+        return Position(next_turn(clock, weight), next(self._turn_numbers), weight)
 
-    def _starts_left(self, key: str, rate: Mapping[str, int], now: datetime) -> Fraction:
-        return self._buckets[key].left(rate, now) if key in self._buckets else Fraction(rate["starts"])
+    def _budget(self, key: str, defaults: KeySettings, now_us: int) -> StartBudget | None:
+        rate = self.effective(key, defaults).start_rate
+        if rate is None:
+            return None
+        starts, per_us = rate["starts"], rate["per_ms"] * 1000
+        used = self._budgets.get(key)
+        if used is None:
+            return StartBudget(starts, per_us, starts * per_us, now_us)
+        # The unit of a level depends on the rate, which may have changed.
+        return StartBudget(starts, per_us, used.level * per_us // used.per_us, used.level_at)

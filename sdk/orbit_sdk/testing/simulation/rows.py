@@ -77,7 +77,7 @@ class TaskRow:
     parent_task_id: str | None
     state: TaskState
     fairness_key: str | None
-    debounce_started_at: datetime  # when the first task of its debounce group began to wait
+    group_began_at: int  # when the first task of its debounce group began to wait, in microseconds
     revision: int = 1
     attempts: int = 0
     losses: int = 0  # attempts whose worker was lost, since its last wait

@@ -30,18 +30,18 @@ from orbit_sdk.states import ENDS, PRIORITY_RANGES, EventType, Policy, TaskState
 from orbit_sdk.testing.simulation import ordering, replays, step_limits
 from orbit_sdk.testing.simulation.ordering import check_ancestors, halts, heads, waiting_for_ancestors, wake_heads
 from orbit_sdk.testing.simulation.rows import QueueRow, TaskRow, as_json, erase_unneeded
-from orbit_sdk.testing.simulation.rulings import moment_of, ruling_on_loss, ruling_on_report
+from orbit_sdk.testing.simulation.rulings import ruling_on_loss, ruling_on_report
 from orbit_sdk.testing.simulation.submissions import (
     Refused,
     debounce_group_of,
     digest_of,
-    hold_for_successor,
     invalid,
     judge,
     new_task,
     read_submission,
     resubmission_of,
 )
+from orbit_sdk.testing.simulation.times import moment_of
 from orbit_sdk.worker.outcomes import Report
 
 NO_RETRIES_LEFT = {"code": "WORKER_LOST", "message": "the worker was lost and the task has no retries left"}
@@ -197,10 +197,9 @@ class Store:
             parent=parent,
             replaced=replaced,
             in_outbox=in_outbox,
+            is_followed=is_followed,
             default_priority=self.default_priority,
         )
-        if is_followed:
-            hold_for_successor(task, submission, in_outbox)
         check_ancestors(self.tasks, task)
 
         has_expired = task.is_past_deadline(task.created_at)

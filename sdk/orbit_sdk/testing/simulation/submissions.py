@@ -13,7 +13,7 @@ from orbit_sdk.contract.calls import Call, compare, is_call, is_derived
 from orbit_sdk.contract.declarations import between, value_faults
 from orbit_sdk.contract.decoding import Malformed, decode
 from orbit_sdk.contract.limits import tags_of_child
-from orbit_sdk.contract.outbox.rows import followed_wait_ms, remaining_wait_ms
+from orbit_sdk.contract.start_times import OpenGroup, held_until, resolve_times, start_of_group, time_faults
 from orbit_sdk.contract.task_fields import CONTINUE, Retry, TaskRequest
 from orbit_sdk.encoding.jsoncodec import Literal, canonical, encode, encode_text
 from orbit_sdk.encoding.names import checked_name
@@ -22,6 +22,7 @@ from orbit_sdk.encoding.wire import without_none
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.states import PRIORITY_RANGES, Policy, TaskState
 from orbit_sdk.testing.simulation.rows import QueueRow, TaskRow
+from orbit_sdk.testing.simulation.times import Timing, microseconds_of, moment_of
 
 ATTEMPTS_MAX = limits.RETRY_ATTEMPTS_MAX
 
@@ -139,18 +140,25 @@ def new_task(
     parent: TaskRow | None,
     replaced: TaskRow | None,
     in_outbox: timedelta,
+    is_followed: bool,
     default_priority: int,
     now: datetime,
 ) -> TaskRow:
-    """`replaced` is the debounce group's waiting task, and `in_outbox` the call's time in an outbox."""
-    began_at = now - _time_waited(submission, in_outbox)  # when its delay or debounce began
-    debounce_started_at = began_at if replaced is None else replaced.debounce_started_at
-    # A task that replaces one that was already due keeps the group's place in the queue.
-    not_before = now if replaced is None else min(now, replaced.available_at)
-    available_at = max(not_before, _due_at(submission, began_at, debounce_started_at))
-    deadline_at = _checked_deadline(submission, now - in_outbox, debounce_started_at)
+    """`replaced` is the debounce group's waiting task, and `in_outbox` the call's time in an outbox.
+
+    With `is_followed`, a newer debounced call is on its way from there.
+    """
+    timing, now_us, called_at = Timing.of(submission), microseconds_of(now), microseconds_of(now - in_outbox)
+    group = None
+    if replaced is not None:
+        group = OpenGroup(replaced.task_id, replaced.group_began_at, microseconds_of(replaced.available_at))
+    for fault in time_faults(timing, called_at, group):
+        raise invalid(fault.field, fault.reason)
+    available_at, deadline_at = resolve_times(timing, now_us, group, enqueued_at=called_at)
+    if is_followed:
+        available_at = max(available_at, held_until(timing, now_us, group, called_at, deadline_at))
     # Even a delay that has passed in the outbox makes it SCHEDULED, so that a standing cancel of that state covers it.
-    is_scheduled = available_at > now or submission["delay_ms"]
+    is_scheduled = available_at > now_us or submission["delay_ms"]
     parent_priority = None if parent is None else parent.priority
     priorities = submission["priority"], parent_priority, queue.default_priority, default_priority
     return TaskRow(
@@ -161,65 +169,18 @@ def new_task(
         priority=next(priority for priority in priorities if priority is not None),
         created_at=now,
         updated_at=now,
-        available_at=available_at,
-        deadline_at=deadline_at,
+        available_at=moment_of(available_at),
+        deadline_at=None if deadline_at is None else moment_of(deadline_at),
         max_attempts=submission["retry"]["max_attempts"],
         parent_task_id=None if parent is None else parent.task_id,
         state=TaskState.SCHEDULED if is_scheduled else TaskState.READY,
         fairness_key=document.get("fairness_key", None if parent is None else parent.fairness_key),
-        debounce_started_at=debounce_started_at,
+        group_began_at=start_of_group(timing, now_us, group, enqueued_at=called_at),
         sensitive=document.get("sensitive") or (None if parent is None else parent.sensitive),
         tags=tags_of_child(() if parent is None else parent.tags, submission["tags"]),
         sequence_key=document.get("sequence_key"),
         sequence_on_failure=submission["sequence_on_failure"],
     )
-
-
-def hold_for_successor(task: TaskRow, submission: dict[str, Any], in_outbox: timedelta) -> None:
-    """Keep a new debounced task from starting before the newer call that is in its outbox has arrived."""
-    if submission["debounce"] is None:
-        return
-    now, millisecond = task.created_at, timedelta(milliseconds=1)
-    wait_ms = followed_wait_ms(
-        burst_ms=(now - in_outbox - task.debounce_started_at) // millisecond,
-        max_wait_ms=submission["debounce"]["max_wait_ms"],
-        left_ms=None if task.deadline_at is None else (task.deadline_at - now) // millisecond,
-    )
-    if wait_ms:
-        task.available_at = max(task.available_at, now + wait_ms * millisecond)
-        task.state = TaskState.SCHEDULED
-
-
-def _checked_deadline(
-    submission: dict[str, Any], called_at: datetime, debounce_started_at: datetime
-) -> datetime | None:
-    expires_in_ms = submission["expires_in_ms"]
-    if expires_in_ms is None:
-        return None
-    deadline_at = called_at + timedelta(milliseconds=expires_in_ms)
-    if deadline_at <= _due_at(submission, called_at, debounce_started_at):
-        raise invalid("expires_in_ms", "must end after the task is available")
-    return deadline_at
-
-
-def _time_waited(submission: dict[str, Any], in_outbox: timedelta) -> timedelta:
-    if submission["debounce"] is None:
-        return in_outbox
-    wait_ms = submission["debounce"]["wait_ms"]
-    outbox_ms = in_outbox // timedelta(milliseconds=1)
-    # Even a call that has spent its whole wait in the outbox has a short wait left.
-    left_ms = remaining_wait_ms(wait_ms, outbox_ms=outbox_ms, expires_in_ms=submission["expires_in_ms"])
-    return timedelta(milliseconds=wait_ms - left_ms)
-
-
-def _due_at(submission: dict[str, Any], began_at: datetime, debounce_started_at: datetime) -> datetime:
-    debounce = submission["debounce"]
-    if debounce is None:
-        return submission["available_at"] or began_at + timedelta(milliseconds=submission["delay_ms"])
-    due_at = began_at + timedelta(milliseconds=debounce["wait_ms"])
-    if debounce["max_wait_ms"] is None:
-        return due_at
-    return min(due_at, debounce_started_at + timedelta(milliseconds=debounce["max_wait_ms"]))
 
 
 def resubmission_of(source: TaskRow) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from tasks_app import errors
 from tasks_app.contract.limits import decode_tags, tags_of_child
+from tasks_app.contract.start_times import OpenGroup, held_until, resolve_times, time_of_call
 from tasks_app.contract.task_fields import stored_options
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Preparable, Query
@@ -35,16 +36,7 @@ from tasks_app.domain.tenants.credentials import Principal, current_query, princ
 from tasks_app.domain.tenants.queues import queue_deleted
 from tasks_app.domain.workflows import new_children
 from tasks_app.errors import OrbitError
-from tasks_app.rules.submission_request import (
-    CONTINUE,
-    OpenGroup,
-    SubmitRequest,
-    held_until,
-    resolve_times,
-    semantic_fault,
-    time_fault,
-    time_of_call,
-)
+from tasks_app.rules.submission_request import CONTINUE, SubmitRequest, semantic_fault, time_fault
 from tasks_app.states import Policy, TaskState
 
 

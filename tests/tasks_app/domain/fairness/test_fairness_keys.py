@@ -8,6 +8,7 @@ import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
+from tasks_app.contract.key_choice import share_of
 from tasks_app.contract.rulings import Report
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.core.attempts import attempts
@@ -17,7 +18,6 @@ from tasks_app.domain.tenants.applications import set_namespace_limits
 from tasks_app.domain.upkeep import fairness_keys, rechecks
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep, RankWriter
 from tasks_app.rules.attempt_items import Answer
-from tasks_app.rules.key_choice import share_of
 from tasks_app.states import TaskState
 from tests.support.domain.fairness_keys import claim_keys, keys_of
 from tests.support.domain.servers import servers  # noqa: F401

@@ -8,10 +8,11 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tasks_app import limits
+from tasks_app.contract.start_budgets import StartBudget
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.core.claims.claims import Offer
-from tasks_app.domain.limits.quotas import RunningLimit, StartBudget, counter_statements, spend_statement
+from tasks_app.domain.limits.quotas import RunningLimit, counter_statements, spend_statement
 from tasks_app.domain.upkeep import checks
 from tasks_app.domain.upkeep.rechecks import recheck_resource_keys
 from tasks_app.errors import ApplicationFull, QueueFull

@@ -6,6 +6,7 @@ from django.test.utils import CaptureQueriesContext
 
 from tasks_app.contract.retries import RetryPolicy
 from tasks_app.contract.rulings import Report
+from tasks_app.contract.start_times import OpenGroup, due_at
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain import retention
@@ -17,7 +18,7 @@ from tasks_app.domain.workflows.children import ParentWaker
 from tasks_app.errors import ApplicationFull, IdempotencyConflict, InvalidArgument, PermissionDenied, QueueFull
 from tasks_app.models import Burst, Wait
 from tasks_app.rules.attempt_items import Answer
-from tasks_app.rules.submission_request import Debounce, OpenGroup, due_at
+from tasks_app.rules.submission_request import Debounce
 from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.states import Action, Lane, TaskState
 from tests.support.domain.debounce import MINUTE, debounced, ready, successors

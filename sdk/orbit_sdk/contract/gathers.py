@@ -11,8 +11,10 @@ from base64 import b64decode, b64encode
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from hashlib import blake2b
 from typing import Any, Self
+
+from . import record_names
+from .record_names import RecordKind, digest, kind_of
 
 
 def unrecorded_parts(
@@ -23,7 +25,7 @@ def unrecorded_parts(
     `steps` are the names of the parent's step records, and `result_of` returns the value of one.
     """
     pattern = re.compile(key_prefix(parent_id) + r"(?P<gather>[0-9a-f]{16}):(?P<position>\d+)")
-    recorded_gathers = {_digest(name) for name in steps}
+    recorded_gathers = {digest([name]) for name in steps}
     task_ids_by_gather: dict[str, dict[int, str]] = defaultdict(dict)
     for key, task_id in children.items():
         match = pattern.fullmatch(key)
@@ -33,7 +35,7 @@ def unrecorded_parts(
     parts = {}
     for gather, task_ids in sorted(task_ids_by_gather.items()):
         part_number = 1
-        while (name := _part_name(gather, part_number)) in steps:
+        while (name := record_names.part_name(gather, part_number)) in steps:
             for position in _positions_in(result_of(name), task_ids):
                 del task_ids[position]
             part_number += 1
@@ -60,7 +62,7 @@ def remaining_parts(
 
 
 def is_record_of(gather: str, step: str) -> bool:
-    return step == gather or re.fullmatch(rf"part \d+ of gather {_digest(gather)}", step) is not None
+    return step == gather or (kind_of(step) is RecordKind.GATHER_PART and step.endswith(digest([gather])))
 
 
 def key_prefix(parent_id: str) -> str:
@@ -68,20 +70,11 @@ def key_prefix(parent_id: str) -> str:
 
 
 def gather_key(parent_id: str, gather: str, position: int) -> str:
-    return f"{key_prefix(parent_id)}{_digest(gather)}:{position}"
+    return f"{key_prefix(parent_id)}{digest([gather])}:{position}"
 
 
 def part_name(gather: str, number: int) -> str:
-    """Numbers begin at 1."""
-    return _part_name(_digest(gather), number)
-
-
-def _part_name(digest: str, number: int) -> str:
-    return f"part {number} of gather {digest}"
-
-
-def _digest(name: str) -> str:
-    return blake2b(name.encode(errors="backslashreplace"), digest_size=8).hexdigest()
+    return record_names.part_name(digest([gather]), number)
 
 
 @dataclass(frozen=True, slots=True)

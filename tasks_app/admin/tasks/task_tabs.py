@@ -31,6 +31,7 @@ from tasks_app.admin.links import task_address
 from tasks_app.admin.tasks.reasons import phrases, suspended_ids
 from tasks_app.admin.tasks.task_summary import error_summary, run_time_text, state_badge, with_run_time
 from tasks_app.contract import celery_calls
+from tasks_app.contract.record_names import RecordKind, kind_of
 from tasks_app.databases.transactions import reading
 from tasks_app.domain.workflows import step_records
 from tasks_app.domain.workflows.step_records import Activity, Kind
@@ -128,18 +129,19 @@ def _describe(event: Event, activities_by_record: Mapping[str, Activity], *, may
     if step in activities_by_record:
         activity = activities_by_record[step]
         return _activity_label(activity, step), activity.name
-    if step is not None and step_records.is_result_marker(step):
-        return _("Step result checked"), ""
-    if step is not None and step_records.is_failed_try(step):
-        return _("Step failed"), ""
-    if step is not None and step_records.is_gather_part(step):
-        return _("Waiting for room for more child tasks"), ""
-    if step is not None and step_records.is_branch_child(step):
-        return _("Child tasks"), ""
-    if step is not None and step_records.is_loose_match(step):
-        return _("Child tasks"), _(
-            "A later attempt passed other UUIDs or timestamps, and got the results of these tasks."
-        )
+    match kind_of(step or ""):
+        case RecordKind.RESULT_MARKER:
+            return _("Step result checked"), ""
+        case RecordKind.FAILED_TRY:
+            return _("Step failed"), ""
+        case RecordKind.GATHER_PART:
+            return _("Waiting for room for more child tasks"), ""
+        case RecordKind.BRANCH_CHILD:
+            return _("Child tasks"), ""
+        case RecordKind.LOOSE_MATCH:
+            return _("Child tasks"), _(
+                "A later attempt passed other UUIDs or timestamps, and got the results of these tasks."
+            )
     # Undoing a replay cancels the new task, and gives the original a second REPLAYED event that names no replay.
     if event.type == EventType.REPLAYED and not data.get("replayed_as"):
         return _("Replay undone"), ""

@@ -16,6 +16,7 @@ from django.db.models import Q, QuerySet, Subquery
 
 from tasks_app import errors, ids
 from tasks_app.contract import gathers
+from tasks_app.contract.record_names import RecordKind, kind_of
 from tasks_app.databases import dialect
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx
@@ -113,10 +114,10 @@ class Records:
         # A task records each child that it submits from a *branch*, one of its own threads or asyncio tasks, and a
         # later attempt must submit those again. Edited input may lead to other children.
         if edits.corrects_input:
-            discarded += [step for step in self.all if step_records.is_branch_child(step.name)]
+            discarded += [step for step in self.all if kind_of(step.name) is RecordKind.BRANCH_CHILD]
         # Without their records, the calls of other tasks match by their keys alone, whatever their arguments now are.
         if edits != NO_EDITS or any(step.state == StepState.DONE and step.decided_by for step in self.all):
-            discarded += [step for step in self.all if step_records.is_call_record(step.name)]
+            discarded += [step for step in self.all if kind_of(step.name) is RecordKind.CALLS]
         # A once-only step, which has `begun_at`, is never discarded.
         discarded_names = {step.name for step in discarded if step.begun_at is None}
         return [step for step in self.all if step.name not in discarded_names]
@@ -141,7 +142,7 @@ class Records:
         return [step for step in handler_steps if step.begun_at is None and step.number > after_number]
 
     def has_children(self) -> bool:
-        has_parts = any(step_records.is_gather_part(step.name) for step in self.all)
+        has_parts = any(kind_of(step.name) is RecordKind.GATHER_PART for step in self.all)
         return has_parts or any(activity.kind is Kind.GATHER for activity in self._activities)
 
     def number_of_signal(self, name: str) -> int:

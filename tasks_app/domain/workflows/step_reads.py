@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from django.db.models import QuerySet
 
+from tasks_app.contract.record_names import RecordKind, kind_of
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx, reading
@@ -243,7 +244,7 @@ def of_task(principal: Principal, task_id: str, after: int | None = None) -> tup
         steps = [step for step in _concealed(records) if start.after < step.number <= page.last_number]
     else:
         steps = list(following.filter(number__lte=page.last_number))
-    shown = [step for step in steps if not step_records.is_call_record(step.name)]
+    shown = [step for step in steps if kind_of(step.name) is not RecordKind.CALLS]
     return shown, page.last_number if page.has_more else None
 
 

@@ -1,23 +1,6 @@
 """Tells a task's own steps apart from the records in which the SDK keeps its sleeps, signal waits and gathers.
 
-`decode` groups the records into `Activity` objects, for display and replays. The SDK uses these names and results:
-
-    NAME                      {"until": ...}, a sleep or the timeout of a signal wait; `wait_kind` says which
-    NAME:over                 the signal wait NAME timed out
-    signal:NAME               the signal NAME arrived
-    NAME                      {"parent": ..., "children": ...}, a gather
-    NAME:ended                the outcomes of that gather's children
-    result of step DIGEST     that step is an ordinary one, although its result looks like one of these records
-    part N of gather DIGEST   the children that a gather submitted before it waited for room or was interrupted
-    loose match of gather DIGEST          a later attempt reused its children, despite other UUIDs or timestamps
-    child DIGEST of a branch              the task published a child from a thread or an asyncio task
-    orbit:calls:ID                        calls of other tasks that the task has made between its steps
-    exception N of step DIGEST            {"step": ..., "exception": ...}, which the task caught
-    exception N of step DIGEST:released   that exception ended an attempt after all, so the step can run again
-    try N of step DIGEST                  a step with its own retries failed; the attempt has the error
-    wait N for signals DIGEST             {"signals": ..., "until": ...}, a repeated wait, or one for several signals
-
-DIGEST is a hash of a name. Anything else, such as the records of another SDK, is an ordinary step.
+`decode` groups the records into `Activity` objects, for display and replays. `contract.record_names` lists them.
 """
 
 import contextlib
@@ -28,13 +11,13 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from enum import Enum
-from hashlib import blake2b
 from typing import Final
 
 from django.db.models import Case, F, Q, QuerySet, TextField, When
 from django.db.models.functions import Substr
 
-from tasks_app.contract.limits import CALLS_PREFIX
+from tasks_app.contract import record_names
+from tasks_app.contract.record_names import RecordKind, kind_of
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx
 from tasks_app.limits import SIGNAL_PREFIX
@@ -44,14 +27,11 @@ from tasks_app.states import StepState, WaitKind
 _DEADLINE: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(?:Z|-00:0[01])")
 # A gather's `parent` is a task ID, optionally followed by up to four words that are a fingerprint of the children.
 _PARENT: Final = re.compile(r"(?P<task_id>[0-9a-f]{32})(?: \w+){0,4}")
-_GENERATED_NAME: Final = re.compile(r"gather \d+(?: of [0-9a-f]{16})?(?: in step [0-9a-f]+)?")
-_RESULT_MARKER: Final = re.compile(r"result of step [0-9a-f]{16}")
-_GATHER_PART: Final = re.compile(r"part \d+ of gather [0-9a-f]{16}")
-_LOOSE_MATCH: Final = re.compile(r"loose match of gather [0-9a-f]{16}")
-_BRANCH_CHILD: Final = re.compile(r"child [0-9a-f]{16} of a branch")
-_EXCEPTION: Final = re.compile(r"exception \d+ of step [0-9a-f]{16}")
-_FAILED_TRY: Final = re.compile(r"try \d+ of step [0-9a-f]{16}")
-_SIGNAL_WAIT: Final = re.compile(r"wait \d+ for signals [0-9a-f]{16}")
+# These records are not activities of their own.
+_BOOKKEEPING: Final = {
+    *(RecordKind.RESULT_MARKER, RecordKind.GATHER_PART, RecordKind.LOOSE_MATCH),
+    *(RecordKind.FAILED_TRY, RecordKind.BRANCH_CHILD, RecordKind.CALLS),
+}
 _ID_DIGITS: Final = 32
 _SHORT_RESULT_BYTES: Final = 128  # A deadline is shorter.
 _GATHER_OPENINGS: Final = ('{"parent":', '{"children')  # They have the same length.
@@ -127,7 +107,7 @@ def conceal(steps: Iterable[Step]) -> None:
 
 def decode(steps: Iterable[Step], awaited_signals: Collection[str] = ()) -> list[Activity]:
     records = {step.name: step for step in steps}
-    handler_records = [step for name, step in records.items() if not _is_bookkeeping(name)]
+    handler_records = [step for name, step in records.items() if kind_of(name) not in _BOOKKEEPING]
     all_activities = [_activity(step, records, awaited_signals) for step in handler_records]
     # A record that ends another activity, such as "NAME:over", is not an activity of its own.
     endings = {
@@ -138,52 +118,15 @@ def decode(steps: Iterable[Step], awaited_signals: Collection[str] = ()) -> list
     return [activity for activity in all_activities if activity.first.name not in endings]
 
 
-def _is_bookkeeping(name: str) -> bool:
-    tests = (is_result_marker, is_gather_part, is_loose_match, is_failed_try, is_branch_child, is_call_record)
-    return any(test(name) for test in tests)
-
-
-def is_result_marker(name: str) -> bool:
-    return _RESULT_MARKER.fullmatch(name) is not None
-
-
-def is_gather_part(name: str) -> bool:
-    return _GATHER_PART.fullmatch(name) is not None
-
-
-def is_loose_match(name: str) -> bool:
-    return _LOOSE_MATCH.fullmatch(name) is not None
-
-
-def is_branch_child(name: str) -> bool:
-    return _BRANCH_CHILD.fullmatch(name) is not None
-
-
-def is_call_record(name: str) -> bool:
-    return name.startswith(CALLS_PREFIX)
-
-
-def is_failed_try(name: str) -> bool:
-    return _FAILED_TRY.fullmatch(name) is not None
-
-
-def result_marker_name(step: str) -> str:
-    return f"result of step {_digest(step)}"
-
-
-def _digest(name: str) -> str:
-    return blake2b(name.encode(), digest_size=8).hexdigest()
-
-
 def _activity(step: Step, records: Mapping[str, Step], awaited_signals: Collection[str]) -> Activity:
     if step.state == StepState.SIGNAL:
         signal = step.name.removeprefix(SIGNAL_PREFIX)
         return Activity(Kind.SIGNAL, signal, step, step, signals=(signal,))
 
-    activity = None
-    if _SIGNAL_WAIT.fullmatch(step.name):
+    kind, activity = kind_of(step.name), None
+    if kind is RecordKind.SIGNAL_WAIT:
         activity = _numbered_wait(step, records)
-    elif _EXCEPTION.fullmatch(step.name):
+    elif kind is RecordKind.EXCEPTION:
         activity = _caught_exception(step, records)
     if activity is not None:
         return activity
@@ -203,7 +146,7 @@ def _caught_exception(step: Step, records: Mapping[str, Step]) -> Activity | Non
         case {"step": str(name), "exception": {"classes": [str(path), *_], "message": str(message)}}:
             class_name = path.rpartition(".")[2]
             error = f"{class_name}: {message}" if message else class_name
-            return Activity(Kind.EXCEPTION, name, step, records.get(f"{step.name}:released"), error=error)
+            return Activity(Kind.EXCEPTION, name, step, records.get(record_names.release_name(step.name)), error=error)
     return None
 
 
@@ -213,7 +156,7 @@ def _sleep_or_signal_wait(
     if _DEADLINE.fullmatch(until_text) is None:
         return None
     # A timeout is final: this wait ignores a signal that arrives after it.
-    last = records.get(f"{step.name}:over") or records.get(SIGNAL_PREFIX + step.name)
+    last = records.get(record_names.timeout_name(step.name)) or records.get(SIGNAL_PREFIX + step.name)
     # The records of release 1.0.0 have no kind.
     is_old_signal_wait = step.wait_kind is None and (last is not None or step.name in awaited_signals)
     until = datetime.fromisoformat(until_text).astimezone(UTC)
@@ -229,12 +172,12 @@ def _gather(step: Step, members: Mapping[str, str], records: Mapping[str, Step])
     digits = b64decode(members["children"], validate=True).hex()
     return Activity(
         Kind.GATHER,
-        name="" if _GENERATED_NAME.fullmatch(step.name) else step.name,
+        name="" if record_names.is_gather_name(step.name) else step.name,
         first=step,
-        last=records.get(f"{step.name}:ended"),
+        last=records.get(record_names.outcomes_name(step.name)),
         parent_id=parent["task_id"],
         child_ids=tuple(digits[start : start + _ID_DIGITS] for start in range(0, len(digits), _ID_DIGITS)),
-        matched_loosely=f"loose match of gather {_digest(step.name)}" in records,
+        matched_loosely=record_names.loose_match_name(step.name) in records,
     )
 
 
@@ -248,7 +191,7 @@ def _numbered_wait(step: Step, records: Mapping[str, Step]) -> Activity | None:
         until = None if text is None else datetime.fromisoformat(text).astimezone(UTC)
     except ValueError, OverflowError:
         return None
-    last = records.get(f"{step.name}:over")
+    last = records.get(record_names.timeout_name(step.name))
     received = [records[SIGNAL_PREFIX + name] for name in signals if SIGNAL_PREFIX + name in records]
     if last is None and received:
         last = min(received, key=lambda signal: signal.number)
@@ -263,7 +206,7 @@ def _wait_members(step: Step, records: Mapping[str, Step]) -> dict[str, str]:
     text = step.result or ""
     if not text.startswith("{") or not ('"until"' in text or '"children"' in text):
         return {}
-    if result_marker_name(step.name) in records:
+    if record_names.result_marker_name(step.name) in records:
         return {}
     members = json.loads(text, parse_int=float)  # `int` refuses very long numbers.
     return members if all(isinstance(value, str) for value in members.values()) else {}

@@ -16,6 +16,7 @@ from operator import attrgetter
 from typing import Any
 
 from tasks_app import ids
+from tasks_app.contract.record_names import OUTCOMES_SUFFIX, RecordKind, kind_of, result_marker_name
 from tasks_app.databases import crash_points
 from tasks_app.databases.dialect import Preparable
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
@@ -42,8 +43,6 @@ from tasks_app.rules.attempt_items import Answer, Result, StepEvent, StepItem
 from tasks_app.states import EventType, Steps, StepState
 
 CONFLICT, LIMIT = "STEP_CONFLICT", "STEP_LIMIT"  # the codes of StepRefused
-# ends the name of an *outcome copy*, a step that caches the outcomes of a gather's children
-_OUTCOMES_SUFFIX = ":ended"
 _COPIES_PER_READ = 16
 _BATCH_LENGTH_MAX = 3_000_000  # At four bytes for each character, it fits MySQL's `max_allowed_packet` of 16 MiB.
 _UNPAGED = ", unless its worker reads steps in pages, as the latest SDK does"
@@ -116,7 +115,7 @@ def _record_in(tx: Tx, items: Sequence[StepItem], *, wait: bool) -> list[Result]
             # The answer reports a cancel too, because the message `cancel` may reach the worker after its next step has
             # begun.
             results.append(Result(item.ref.attempt_id, answer, cancel_requested=row.cancel_requested_at is not None))
-        if answer is Answer.RECORDED and not step_records.is_call_record(item.name):
+        if answer is Answer.RECORDED and kind_of(item.name) is not RecordKind.CALLS:
             event = EventType(f"STEP_{item.event.value}")
             ledger.note(row, event=event, data={"attempt": row.attempts, "step": item.name})
     for task_id, changes in write(ledger, by_task.values()).items():
@@ -208,7 +207,7 @@ class TaskSteps:
         if size > STEP_VALUE_BYTES_MAX:
             raise StepRefused(LIMIT, f"the result of a step must not exceed {STEP_VALUE_BYTES_MAX} bytes")
         if state in (StepState.OPEN, StepState.DONE):
-            added_steps = int(is_new and not step_records.is_call_record(name))
+            added_steps = int(is_new and kind_of(name) is not RecordKind.CALLS)
             self._require_budget(name, state, added_steps, added_bytes, is_paged=is_paged)
             if not is_paged:
                 self._require_room_in_frame(step_entry_bytes(name, size) if is_new else added_bytes)
@@ -245,7 +244,7 @@ class TaskSteps:
         excess_bytes = self.totals.done_bytes + added_bytes - allowed_bytes
         if excess_steps <= 0 and excess_bytes <= 0:
             return
-        is_outcome_copy = name.endswith(_OUTCOMES_SUFFIX)
+        is_outcome_copy = name.endswith(OUTCOMES_SUFFIX)
         if not is_outcome_copy and self._make_room(excess_steps, excess_bytes):  # One copy does not displace another.
             return
         if excess_steps > 0:
@@ -253,7 +252,10 @@ class TaskSteps:
         raise StepRefused(LIMIT, f"the results of a task's steps must not exceed {bytes_max} bytes in total{advice}")
 
     def _make_room(self, excess_steps: int, excess_bytes: int) -> bool:
-        """Drops outcome copies, and returns True, if that removes the excess. Workers can read the outcomes again."""
+        """Drops gathers' records of their children's outcomes, and returns True, if that removes the excess.
+
+        They are only copies, so workers can read the outcomes again.
+        """
         dropped = []
         for copy in self._outcome_copies():
             dropped.append(copy.name)
@@ -265,16 +267,16 @@ class TaskSteps:
         return False
 
     def _outcome_copies(self) -> Iterator[_Step]:
-        """Yields the outcome copies in the order in which to drop them, and reads only as many as are taken.
+        """Yields those copies in the order in which to drop them, and reads only as many as are taken.
 
         The largest come first. Those with a failure come last, because a child's replay can change its outcome.
         """
         done = Step.objects.filter(task_id=self.row.task_id, state=StepState.DONE)
-        candidates = done.filter(name__endswith=_OUTCOMES_SUFFIX).order_by("-size", "number")
+        candidates = done.filter(name__endswith=OUTCOMES_SUFFIX).order_by("-size", "number")
         with_failure = []
         for names in batched(candidates.values_list("name", flat=True), _COPIES_PER_READ, strict=False):
-            gathers = [name.removesuffix(_OUTCOMES_SUFFIX) for name in names]
-            markers = map(step_records.result_marker_name, gathers)
+            gathers = [name.removesuffix(OUTCOMES_SUFFIX) for name in names]
+            markers = map(result_marker_name, gathers)
             activities = step_records.decode(step_records.outline(done.filter(name__in=[*gathers, *markers])))
             real_gathers = {activity.first.name for activity in activities if activity.kind is Kind.GATHER}
             # The steps that are already loaded take precedence, because this transaction may have changed them.

@@ -4,6 +4,7 @@ from datetime import UTC, datetime
 
 import pytest
 
+from orbit_sdk.contract import record_names
 from orbit_sdk.contract.gathers import GatherPart, part_name
 from orbit_sdk.worker.workflows import step_codec
 from orbit_sdk.worker.workflows.child_matching import Fingerprint
@@ -92,13 +93,13 @@ def test_a_result_that_looks_like_a_wait_needs_a_marker(value: object, is_wait: 
 
 
 def test_records_keep_their_names() -> None:
-    assert step_codec.result_marker_name("pay") == "result of step 57930e29493528db"
-    assert step_codec.signal_name("pay") == "signal:pay"
-    assert step_codec.timeout_name("pay") == "pay:over"
-    assert step_codec.gather_name(2) == "gather 2"
-    assert step_codec.gather_name(2, "pay") == "gather 2 in step 57930e29493528db"
+    assert record_names.result_marker_name("pay") == "result of step 57930e29493528db"
+    assert record_names.signal_name("pay") == "signal:pay"
+    assert record_names.timeout_name("pay") == "pay:over"
+    assert record_names.gather_name(2) == "gather 2"
+    assert record_names.gather_name(2, "pay") == "gather 2 in step 57930e29493528db"
     assert part_name("pay", 2) == "part 2 of gather 57930e29493528db"
-    assert step_codec.outcomes_name("pay") == "pay:ended"
-    assert step_codec.branch_gather_name(1, "c" * 16, "pay") == f"gather 1 of {'c' * 16} in step 57930e29493528db"
-    assert step_codec.exception_name("pay", 2) == "exception 2 of step 57930e29493528db"
-    assert step_codec.release_name("exception 2 of step 5793") == "exception 2 of step 5793:released"
+    assert record_names.outcomes_name("pay") == "pay:ended"
+    assert record_names.branch_gather_name(1, "c" * 16, "pay") == f"gather 1 of {'c' * 16} in step 57930e29493528db"
+    assert record_names.exception_name("pay", 2) == "exception 2 of step 57930e29493528db"
+    assert record_names.release_name("exception 2 of step 5793") == "exception 2 of step 5793:released"

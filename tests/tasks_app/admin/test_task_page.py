@@ -14,10 +14,10 @@ from django.test.utils import CaptureQueriesContext
 
 from orbit_sdk import SubmitTask
 from orbit_sdk.client.driven import drive
+from orbit_sdk.contract.record_names import digest
 from orbit_sdk.worker.outcomes import Suspended
 from orbit_sdk.worker.workflows.child_matching import Children
 from orbit_sdk.worker.workflows.gathering import GatherParts, new_part
-from orbit_sdk.worker.workflows.step_codec import digest
 from orbit_sdk.worker.workflows.steps import Gather, Steps
 from orbit_sdk.worker.workflows.work import Work, perform
 from tasks_app.admin.display import json_viewer

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from orbit_sdk.contract import gathers
+from orbit_sdk.contract import gathers, record_names
 from orbit_sdk.contract.calls import compare
 from orbit_sdk.contract.limits import CALLS_PREFIX
 from orbit_sdk.models.tasks import Receipt
@@ -45,7 +45,7 @@ def without_calls(steps: Mapping[str, Any]) -> dict[str, Any]:
 def _waiting_gathers(steps: Mapping[str, Any]) -> dict[str, step_codec.GatherRecord]:
     waiting = {}
     for name, result in steps.items():
-        is_over = step_codec.outcomes_name(name) in steps or step_codec.result_marker_name(name) in steps
+        is_over = record_names.outcomes_name(name) in steps or record_names.result_marker_name(name) in steps
         if step_codec.is_wait_record(result) and not is_over:
             with suppress(step_codec.WrongFormat):  # It is a sleep or a wait for a signal.
                 waiting[name] = step_codec.GatherRecord.decode(result)

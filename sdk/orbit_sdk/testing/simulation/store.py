@@ -19,6 +19,7 @@ from orbit_sdk.contract import celery_calls, limits
 from orbit_sdk.contract.idempotency_keys import is_workflow_key
 from orbit_sdk.contract.limits import EndingKind
 from orbit_sdk.contract.outbox.rows import Position
+from orbit_sdk.contract.record_names import signal_name
 from orbit_sdk.contract.rulings import STEP_UNKNOWN
 from orbit_sdk.encoding.jsoncodec import Numbers, canonical, decode
 from orbit_sdk.encoding.names import is_id, reference_of
@@ -438,7 +439,7 @@ class Store:
         # A signal is recorded as a step. A replay that starts over discards it, and its key may then send it again.
         step_limits.check_signal(name, payload)
         task = self.with_replays(task_id)[-1]
-        step = f"signal:{name}"
+        step = signal_name(name)
         digest = canonical([task_id, name, payload])
         earlier_digest, sent = self.records.get(("task.signal", key), (None, {}))
         was_discarded = sent == {"task_id": task_id, "name": name} and step not in task.steps and task.state not in ENDS
@@ -458,7 +459,7 @@ class Store:
         return task
 
     def _is_wait_over(self, task: TaskRow, wait: dict[str, Any]) -> bool:
-        if any(f"signal:{name}" in task.steps for name in wait.get("signals", ())):
+        if any(signal_name(name) in task.steps for name in wait.get("signals", ())):
             return True
         return "children" in wait and all(child.state in ENDS for child in self.children(task))
 

@@ -17,6 +17,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 from orbit_sdk.contract.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX
+from orbit_sdk.contract.record_names import gather_name
 from orbit_sdk.encoding.jsoncodec import Numbers
 from orbit_sdk.encoding.typed_marks import is_wrapped, payload_of, unwrapped, wrapped
 from orbit_sdk.encoding.values import marked
@@ -27,7 +28,7 @@ from orbit_sdk.worker.handling.handlers import Handler, RunIn
 from orbit_sdk.worker.handling.large_flows import expanded, has_short_result, is_larger, short_result, shortened
 from orbit_sdk.worker.outcomes import ChildFailed, Fail
 from orbit_sdk.worker.workflows.children import ChildOptions
-from orbit_sdk.worker.workflows.step_codec import GatherRecord, gather_name
+from orbit_sdk.worker.workflows.step_codec import GatherRecord
 
 FLOW_HANDLER: Final = "orbit.flow"
 FLOW_VERSION: Final = "v1"

@@ -8,7 +8,7 @@ import asyncio
 import time
 from collections.abc import Callable
 
-from orbit_sdk.worker.workflows import step_codec
+from orbit_sdk.contract.record_names import RecordKind, branch_child_name, kind_of
 from orbit_sdk.worker.workflows.journal import Journal
 from orbit_sdk.worker.workflows.work import Call, Work
 
@@ -51,10 +51,10 @@ class BranchChildren:
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
-        self.unreached = {name for name in journal.done if step_codec.is_branch_child_name(name)}
+        self.unreached = {name for name in journal.done if kind_of(name) is RecordKind.BRANCH_CHILD}
 
     def reach(self, key: str) -> bool:
         """Mark the child with this key as reached, and return whether it was recorded."""
-        name = step_codec.branch_child_name(key)
+        name = branch_child_name(key)
         self.unreached.discard(name)
         return name in self._journal.done

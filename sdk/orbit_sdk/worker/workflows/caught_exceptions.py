@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any
 
+from orbit_sdk.contract import record_names
 from orbit_sdk.worker.workflows import step_codec
 from orbit_sdk.worker.workflows.branches import current_task, sibling_tasks
 from orbit_sdk.worker.workflows.exception_records import Copies, is_faithful, record_of
@@ -67,7 +68,7 @@ class CaughtExceptions:
         with self._lock:
             while (name := self._next_name(step)) in self._done:
                 self._numbers[step] += 1
-                is_released = step_codec.release_name(name) in self._done
+                is_released = record_names.release_name(name) in self._done
                 if is_released:
                     continue
                 record = step_codec.decode_exception(self._done[name])
@@ -183,7 +184,7 @@ class CaughtExceptions:
             commits = []
             for raised in released:
                 if raised.is_recorded:
-                    commits.append(self._write(step_codec.release_name(raised.record_name), None))
+                    commits.append(self._write(record_names.release_name(raised.record_name), None))
             return commits
 
     def _add(self, raised: _StepException) -> None:
@@ -202,7 +203,7 @@ class CaughtExceptions:
             self._unsettled = [raised for raised in self._unsettled if not raised.is_forgotten]
 
     def _next_name(self, step: str) -> str:
-        return step_codec.exception_name(step, self._numbers[step] + 1)
+        return record_names.exception_name(step, self._numbers[step] + 1)
 
 
 def _take_visible(waiting: list[_StepException], branch: object) -> list[_StepException]:

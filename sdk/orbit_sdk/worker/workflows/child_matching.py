@@ -10,10 +10,10 @@ from itertools import islice, product
 from typing import Any, Self
 
 from orbit_sdk.contract.calls import is_call
+from orbit_sdk.contract.record_names import digest
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
 from orbit_sdk.encoding.values import unmarked
 from orbit_sdk.models.tasks import SubmitTask, Task
-from orbit_sdk.worker.workflows.step_codec import digest
 
 type Aliases = Mapping[str, Sequence[str]]  # the former names of tasks, by their current names
 

@@ -9,6 +9,7 @@ from functools import partial, singledispatch
 from typing import Any, Protocol, TypedDict
 
 from orbit_sdk.contract.gathers import key_prefix
+from orbit_sdk.contract.record_names import digest
 from orbit_sdk.encoding.typed_marks import unwrapped
 from orbit_sdk.encoding.values import copied
 from orbit_sdk.errors import IdempotencyConflict, InvalidRequest
@@ -18,7 +19,6 @@ from orbit_sdk.worker.workflows.branches import current_task
 from orbit_sdk.worker.workflows.caller import Caller
 from orbit_sdk.worker.workflows.child_matching import content_of
 from orbit_sdk.worker.workflows.publishing import ChildOutcome, ChildPublisher
-from orbit_sdk.worker.workflows.step_codec import digest
 
 type TaskDefinition = Any
 

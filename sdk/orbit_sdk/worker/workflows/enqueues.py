@@ -26,6 +26,7 @@ from typing import NamedTuple
 
 from orbit_sdk.client.driven import adrive, drive
 from orbit_sdk.contract.idempotency_keys import workflow_key
+from orbit_sdk.contract.record_names import digest
 from orbit_sdk.models import attempt_scope, workflow_calls
 from orbit_sdk.models.workflow_calls import Call
 from orbit_sdk.worker.outcomes import STEP_CHANGED, Cancelled, Fail
@@ -33,7 +34,6 @@ from orbit_sdk.worker.workflows.branches import current_task
 from orbit_sdk.worker.workflows.call_records import HIDDEN, CallRecord, Cancels, comparable, shown_arguments
 from orbit_sdk.worker.workflows.caller import Caller
 from orbit_sdk.worker.workflows.cancellation import CancelCheck, Cancellation
-from orbit_sdk.worker.workflows.step_codec import digest
 from orbit_sdk.worker.workflows.steps import Steps
 from orbit_sdk.worker.workflows.suspension import lineage_of
 from orbit_sdk.worker.workflows.work import CoroutineSteps, Work, aperform, perform

@@ -17,6 +17,7 @@ from functools import cached_property
 from itertools import count, islice
 from typing import Any
 
+from orbit_sdk.contract import record_names
 from orbit_sdk.contract.gathers import GatherPart, packed, part_name
 from orbit_sdk.contract.limits import PAYLOAD_BYTES_MAX
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode, encode_text
@@ -157,7 +158,7 @@ class Gathers:
         return order
 
     def _outcomes(self, gather: Gather, task_ids: Sequence[str], admit: Admit, *, is_replay: bool) -> Work:
-        outcomes_step = step_codec.outcomes_name(gather.name)
+        outcomes_step = record_names.outcomes_name(gather.name)
         if outcomes_step in self._journal.done:
             recorded_outcomes = [step_codec.decode_outcome(outcome) for outcome in self._journal.done[outcomes_step]]
             # A replay trusts the record only if all children succeeded, because the others may have been replayed too.
@@ -213,7 +214,7 @@ class GatherNames:
         self._recorded = [name for name in done if done.is_gather(name)]
         # The recorded gathers that have numbers, in their order, by the part of the name that stands for the scope.
         self._numbered: defaultdict[str, deque[tuple[int, str]]] = defaultdict(deque)
-        for number, suffix, name in sorted(step_codec.numbered_gathers(self._recorded)):
+        for number, suffix, name in sorted(record_names.numbered_gathers(self._recorded)):
             self._numbered[suffix].append((number, name))
         self._numbers: Counter[str | None] = Counter()  # the handler's own calls, by scope
         self._branch_calls: Counter[str | None] = Counter()  # by scope
@@ -222,7 +223,7 @@ class GatherNames:
     def choose(self, given: str | None, children: Children, scope: str | None, *, in_branch: bool) -> str:
         with self._lock:
             # Release 1.0.0 numbered all of a task's gathers in one series, and recorded no fingerprints.
-            name_outside_step = step_codec.gather_name(self._numbers[None] + 1)
+            name_outside_step = record_names.gather_name(self._numbers[None] + 1)
             if step_codec.is_gather_without_fingerprint(self._done.get(name_outside_step)):
                 scope = None
             counter = self._branch_calls if in_branch else self._numbers
@@ -240,7 +241,7 @@ class GatherNames:
     def has_unreached(self, scope: str | None) -> bool:
         with self._lock:
             unreached = (name for name in self._expected if name not in self._taken)
-            return any(step_codec.is_default_gather_name(name, scope) for name in unreached)
+            return any(record_names.is_default_gather_name(name, scope) for name in unreached)
 
     @cached_property
     def _expected(self) -> list[str]:
@@ -248,10 +249,10 @@ class GatherNames:
         recorded, expected = set(self._recorded), []
         coming_releases: set[str] = set()
         for name in self._done:
-            if (release := step_codec.release_name(name)) in self._done:
+            if (release := record_names.release_name(name)) in self._done:
                 coming_releases.add(release)
             coming_releases.discard(name)
-            if name in recorded and not coming_releases and step_codec.cleanup_name(name) not in self._done:
+            if name in recorded and not coming_releases and record_names.cleanup_name(name) not in self._done:
                 expected.append(name)
         return expected
 
@@ -264,7 +265,7 @@ class GatherNames:
     def has_numbered(self, scope: str | None) -> bool:
         """Whether an earlier attempt has begun a numbered gather in this scope that is still unreached."""
         with self._lock:
-            next_name = step_codec.gather_name(self._numbers[scope] + 1, scope)
+            next_name = record_names.gather_name(self._numbers[scope] + 1, scope)
             return bool(self._begun(scope, limit=1)) or part_name(next_name, 1) in self._done
 
     def unreached(self) -> list[GatherRecord]:
@@ -274,7 +275,7 @@ class GatherNames:
     def _numbered_name(self, children: Children, scope: str | None) -> str:
         own_number = self._numbers[scope]
         if not children.tasks:
-            return step_codec.gather_name(own_number, scope)
+            return record_names.gather_name(own_number, scope)
         begun = self._begun(scope, limit=1)
         # A named gather uses up a number too, so a deploy that adds or removes one shifts the later numbers. The
         # earliest unreached gather is therefore tried first, whatever its number.
@@ -283,19 +284,19 @@ class GatherNames:
         for number in (own_number, own_number + self._branch_calls[scope]):
             if number in begun:
                 return begun[number]
-        names = (step_codec.gather_name(number, scope) for number in count(own_number))
+        names = (record_names.gather_name(number, scope) for number in count(own_number))
         return next(name for name in names if name not in self._taken)
 
     def _name_in_branch(self, children: Children, scope: str | None) -> str:
         # Gathers with equal children are interchangeable, so it does not matter which branch gets which number.
-        names = (step_codec.branch_gather_name(number, children.fingerprint.unordered, scope) for number in count(1))
+        names = (record_names.branch_gather_name(number, children.fingerprint.unordered, scope) for number in count(1))
         name = next(name for name in names if name not in self._taken)
         if name in self._done:
             return name
         # After a deploy, the same children can have another fingerprint, and so another name.
         for fingerprint in children.fingerprints():
             for digest in (fingerprint.unordered, fingerprint.unordered_calls):
-                for earlier in self._in_branches.get((step_codec.scope_suffix(scope), digest), ()):
+                for earlier in self._in_branches.get((record_names.scope_suffix(scope), digest), ()):
                     if earlier not in self._taken:
                         return earlier
         # Releases before 2.0.0 numbered the gathers of branches too.
@@ -307,7 +308,7 @@ class GatherNames:
         """The names of the branches' recorded gathers, by their scope and by each digest of their children."""
         names = defaultdict(list)
         for name in self._recorded:
-            if (suffix := step_codec.scope_of_branch_gather(name)) is not None:
+            if (suffix := record_names.scope_of_branch_gather(name)) is not None:
                 fingerprint = Fingerprint.parse(GatherRecord.decode(self._done[name]).fingerprint)
                 for digest in {fingerprint.unordered, fingerprint.unordered_calls}:
                     names[suffix, digest].append(name)
@@ -318,14 +319,14 @@ class GatherNames:
 
         With `limit`, it returns only that many of the earliest, and those whose number this call could have.
         """
-        recorded = self._numbered[step_codec.scope_suffix(scope)]
+        recorded = self._numbered[record_names.scope_suffix(scope)]
         while recorded and recorded[0][1] in self._taken:
             recorded.popleft()
         begun = dict(islice(((number, name) for number, name in recorded if name not in self._taken), limit))
         # A gather that waits for room in a queue has only parts, whose names do not show its number.
         own_number = self._numbers[scope]
         for number in (own_number, own_number + self._branch_calls[scope]):
-            name = step_codec.gather_name(number, scope)
+            name = record_names.gather_name(number, scope)
             if name not in self._taken and (self._done.is_gather(name) or part_name(name, 1) in self._done):
                 begun[number] = name
         return begun

@@ -11,6 +11,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from typing import Any, Protocol
 
+from orbit_sdk.contract import record_names
 from orbit_sdk.contract.limits import (
     ATOMIC_BEGUN_PREFIX,
     ATOMIC_UNDONE_PREFIX,
@@ -61,7 +62,7 @@ class Journal:
 
     def _counts(self, name: str) -> bool:
         """Signals do not count. Nor do the outcomes of a gather's children, which Orbit drops to make room."""
-        gather = step_codec.gather_of_outcomes(name)
+        gather = record_names.gather_of_outcomes(name)
         return not name.startswith(SIGNAL_PREFIX) and not (gather is not None and self.done.is_gather(gather))
 
     def record(self, name: str, result: Any, wait: step_codec.WaitKind | None = None) -> Work:
@@ -111,7 +112,7 @@ class Journal:
     def record_result(self, name: str, result: Any) -> Work:
         """Record a step's return value. If it looks like a wait's record, a *marker* record says that it is not."""
         if step_codec.needs_result_marker(result) and not self._is_marked_as_result(name):
-            yield from self.record(step_codec.result_marker_name(name), None)
+            yield from self.record(record_names.result_marker_name(name), None)
         return (yield from self.record(name, result))
 
     def send(self, name: str, value: object) -> Future[None]:
@@ -154,7 +155,7 @@ class Journal:
             raise kind_changed(name) from error
 
     def _is_marked_as_result(self, name: str) -> bool:
-        return step_codec.result_marker_name(name) in self.done
+        return record_names.result_marker_name(name) in self.done
 
     def wait_kind(self, name: str) -> str | None:
         return self._records[name].wait

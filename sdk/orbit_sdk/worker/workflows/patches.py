@@ -3,21 +3,20 @@
 A run has passed the point before if the last thing that its earlier attempts did is still ahead of this attempt.
 """
 
-import re
 from collections.abc import Collection
 from datetime import datetime
 from itertools import islice
 
 from orbit_sdk.contract.limits import CALLS_PREFIX, SIGNAL_PREFIX
+from orbit_sdk.contract.record_names import RecordKind, digest, kind_of, step_digest_in
 from orbit_sdk.worker.workflows import step_codec
 from orbit_sdk.worker.workflows.call_records import CallRecords
 from orbit_sdk.worker.workflows.caller import OfferedTask
 from orbit_sdk.worker.workflows.journal import Journal
 
 PATCH_PREFIX = "patched: "
-_OF_STEP = re.compile(r"(?P<kind>exception|try) \d+ of step (?P<digest>[0-9a-f]{16})(?::released)?")
 # These accompany another record, which says as much.
-_ACCOMPANYING = re.compile(r"result of step \w{16}|part \d+ of gather \w{16}|child \w{16} of a branch")
+_ACCOMPANYING = (RecordKind.RESULT_MARKER, RecordKind.GATHER_PART, RecordKind.BRANCH_CHILD)
 
 
 class Patches:
@@ -60,22 +59,22 @@ class Patches:
 
     def _is_reached(self, name: str, reached: Collection[str]) -> bool | None:
         """Return None for a record that does not show how far the run had come."""
-        if name.startswith((SIGNAL_PREFIX, PATCH_PREFIX)) or _ACCOMPANYING.fullmatch(name):
+        kind = kind_of(name)
+        if name.startswith(PATCH_PREFIX) or kind is RecordKind.SIGNAL or kind in _ACCOMPANYING:
             return None
-        if name.startswith(CALLS_PREFIX):
+        if kind is RecordKind.CALLS:
             return self._calls.is_reached(name.removeprefix(CALLS_PREFIX))
-        of_step = _OF_STEP.fullmatch(name)
-        if of_step is None:
+        if kind in (RecordKind.EXCEPTION, RecordKind.RELEASE):
+            return step_digest_in(name) in (digest([step]) for step in reached)
+        if kind is not RecordKind.FAILED_TRY:
             return name in reached
-        if of_step["kind"] == "exception":
-            return any(step_codec.digest([step]) == of_step["digest"] for step in reached)
         if self._task.first_task_id is not None:  # The name of a try depends on a task's ID, which a replay lacks.
             return None
-        return any(step_codec.digest([self._task.task_id, step]) == of_step["digest"] for step in reached)
+        return step_digest_in(name) in (digest([self._task.task_id, step]) for step in reached)
 
     def _has_just_ended(self, name: str) -> bool:
         """Whether the earlier attempts stopped at this record: a step that failed, a gather, or a sleep."""
-        if name.endswith(":released") or name.startswith("try ") or self._journal.done.is_gather(name):
+        if kind_of(name) in (RecordKind.RELEASE, RecordKind.FAILED_TRY) or self._journal.done.is_gather(name):
             return True
         if self._journal.wait_kind(name) != "SLEEP":
             return False

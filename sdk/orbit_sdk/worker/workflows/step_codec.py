@@ -1,18 +1,12 @@
-"""The names and formats of records. The server reads them too.
-
-An argument `scope` is the step inside which a wait or a gather is called, or None outside steps. A name that contains a
-step's name uses a digest of it, so that its length is fixed.
-"""
+"""The formats of the records that `contract.record_names` lists. The server reads them too."""
 
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
-from hashlib import blake2b
 from typing import Any, Final, Literal, Self, TypeGuard
 
 from orbit_sdk.contract.gathers import packed, unpacked
-from orbit_sdk.contract.limits import CALLS_PREFIX, SIGNAL_PREFIX
 from orbit_sdk.encoding.text_forms import format_instant, parse_instant
 from orbit_sdk.worker.workflows.exception_records import ExceptionRecord
 
@@ -22,7 +16,6 @@ LAST_TRY: Final = "last"  # The value recorded for a step's failed try if the st
 # A deadline is in UTC and ends in Z. Those that releases before 2.0 have recorded end in -00:00 or -00:01.
 _DEADLINE: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(?:Z|-00:0[01])")
 _PARENT: Final = re.compile(r"[0-9a-f]{32}(?: \w+){0,4}")  # a task id, and the four parts of a fingerprint
-_GATHER_NAME: Final = re.compile(r"gather (?P<number>\d+)(?P<children> of \w{16})?(?P<scope>| in step \w{16})")
 
 
 class WrongFormat(ValueError):
@@ -128,100 +121,9 @@ def needs_result_marker(result: object) -> bool:
     return _has_members(result, "until") or is_gather(result)
 
 
-def result_marker_name(step: str) -> str:
-    return f"result of step {digest([step])}"
-
-
-def signal_name(signal: str) -> str:
-    return SIGNAL_PREFIX + signal
-
-
-def signal_wait_name(signals: Sequence[str], scope: str | None, number: int) -> str:
-    return f"wait {number} for signals {digest([scope or '', *sorted(signals)])}"
-
-
-def timeout_name(wait: str) -> str:
-    return f"{wait}:over"
-
-
-def try_name(task_id: str, step: str, number: int) -> str:
-    # A replay has another task id, so its steps get all their tries.
-    return f"try {number} of step {digest([task_id, step])}"
-
-
-def gather_name(number: int, scope: str | None = None) -> str:
-    return f"gather {number}{scope_suffix(scope)}"
-
-
-def branch_gather_name(number: int, children: str, scope: str | None) -> str:
-    """Name a gather in a branch. `children` is the digest of its children."""
-    return f"gather {number} of {children}{scope_suffix(scope)}"
-
-
-def numbered_gathers(names: Iterable[str]) -> Iterator[tuple[int, str, str]]:
-    """Yield the number, the `scope_suffix` and the name for each name that `gather_name` has made."""
-    for name in names:
-        match = _GATHER_NAME.fullmatch(name)
-        if match and not match["children"] and int(match["number"]):
-            yield int(match["number"]), match["scope"], name
-
-
-def scope_of_branch_gather(name: str) -> str | None:
-    """Return the `scope_suffix` in a name that `branch_gather_name` has made, and None for any other name."""
-    match = _GATHER_NAME.fullmatch(name)
-    return match["scope"] if match and match["children"] else None
-
-
-def is_default_gather_name(name: str, scope: str | None) -> bool:
-    """Whether `name` comes from `gather_name` or `branch_gather_name` with this scope."""
-    match = _GATHER_NAME.fullmatch(name)
-    return match is not None and match["scope"] == scope_suffix(scope)
-
-
-def scope_suffix(scope: str | None) -> str:
-    return "" if scope is None else f" in step {digest([scope])}"
-
-
-def outcomes_name(gather: str) -> str:
-    """Name a gather's second record, which has the outcomes of its children."""
-    return f"{gather}:ended"
-
-
-def gather_of_outcomes(name: str) -> str | None:
-    """Undo `outcomes_name`, or return None if the name has another form."""
-    return name.removesuffix(":ended") if name.endswith(":ended") else None
-
-
-def branch_child_name(key: str) -> str:
-    # In a replay, the key differs before its last colon, so only the rest identifies the child.
-    return f"child {digest([key.rpartition(':')[2]])} of a branch"
-
-
-def is_branch_child_name(name: str) -> bool:
-    return re.fullmatch(r"child [0-9a-f]{16} of a branch", name) is not None
-
-
-def exception_name(step: str, number: int) -> str:
-    # Exceptions are numbered, because a loop can make one step raise many times.
-    return f"exception {number} of step {digest([step])}"
-
-
-def release_name(exception: str) -> str:
-    return f"{exception}:released"
-
-
-def cleanup_name(gather: str) -> str:
-    """Name the record which says that a cancelled branch has begun this gather."""
-    return f"{CALLS_PREFIX}cleanup {digest([gather])}"
-
-
 def is_gather(value: object) -> TypeGuard[dict[str, Any]]:
     return _has_members(value, "parent", "children") and _PARENT.fullmatch(str(value["parent"])) is not None
 
 
 def _has_members(value: object, *members: str) -> TypeGuard[dict[str, Any]]:
     return isinstance(value, dict) and value.keys() == set(members)
-
-
-def digest(texts: Iterable[str]) -> str:
-    return blake2b("\n".join(texts).encode(errors="backslashreplace"), digest_size=8).hexdigest()

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-from orbit_sdk.contract import limits
+from orbit_sdk.contract import limits, record_names
 from orbit_sdk.encoding.text_forms import format_instant
 from orbit_sdk.errors import WaitTimeout
 from orbit_sdk.models.tasks import RetryPolicy
@@ -108,7 +108,7 @@ class Tries:
         """Return the name of this try's record, and the try's number in its series."""
         record_number = 1
         try_number = 1
-        while (name := step_codec.try_name(task_id, step, record_number)) in self._journal.done:
+        while (name := record_names.try_name(task_id, step, record_number)) in self._journal.done:
             record_number += 1
             if self._journal.done[name] == step_codec.LAST_TRY:
                 try_number = 1

@@ -23,6 +23,7 @@ from datetime import datetime
 from functools import partial
 from typing import Any, NamedTuple
 
+from orbit_sdk.contract import record_names
 from orbit_sdk.contract.limits import CALLS_PREFIX, NAME_LENGTH_MAX, SIGNAL_PREFIX
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers
 from orbit_sdk.encoding.names import checked_name
@@ -405,9 +406,9 @@ class Steps:
         scope = None if step is None else f"call {self._calls[step]} of {step}"
         name = self._signals.next_name(signals, scope)
         self._use_outside_once_step(name)
-        self.use(step_codec.timeout_name(name))  # This reserves the name of the wait's second record.
-        self._reached.update(map(step_codec.signal_name, signals))
-        self._refuse_in_transaction(name, *map(step_codec.signal_name, signals))
+        self.use(record_names.timeout_name(name))  # This reserves the name of the wait's second record.
+        self._reached.update(map(record_names.signal_name, signals))
+        self._refuse_in_transaction(name, *map(record_names.signal_name, signals))
         yield from self.move_on(check)
         return (yield from self._signals.wait(name, signals, scope, seconds, partial(self.admit, check)))
 
@@ -437,8 +438,8 @@ class Steps:
                 if strict and step_codec.is_gather(self.done.get(name)):
                     raise children_changed(name)
             elif is_named_after_children and is_cleanup:
-                if step_codec.cleanup_name(name) not in self.done:
-                    yield self._journal.send(step_codec.cleanup_name(name), {})
+                if record_names.cleanup_name(name) not in self.done:
+                    yield self._journal.send(record_names.cleanup_name(name), {})
             elif is_named_after_children and name not in self.done:
                 are_behind = partial(self._gather_names.has_unreached, scope)
                 yield from self.wait_for_branches(are_behind, children_changed(name), check, self._pause)
@@ -493,7 +494,7 @@ class Steps:
 
     def gather(self, gather: Gather, check: CancelCheck = NO_CANCEL) -> Work:
         self._use_outside_once_step(gather.name)
-        self.use(step_codec.outcomes_name(gather.name))  # This reserves the name of the gather's second record.
+        self.use(record_names.outcomes_name(gather.name))  # This reserves the name of the gather's second record.
         self._refuse_in_transaction(gather.name)
         yield from self.move_on(check)
         return (yield from self._gathers.run(gather, partial(self.admit, check)))

@@ -15,6 +15,7 @@ from concurrent.futures import Future
 from datetime import datetime, timedelta
 from typing import Any
 
+from orbit_sdk.contract import record_names
 from orbit_sdk.contract.limits import SIGNAL_NAME_LENGTH_MAX, WAIT_SIGNALS_MAX
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.encoding.text_forms import format_instant, parse_instant
@@ -125,16 +126,16 @@ class SignalWaits:
         self._numbers[key, scope] += 1
         # A wait inside a step that this attempt skips may have used the signal's name already. Its timeout must not
         # count for this wait, which then gets a numbered name.
-        first_timeout = self._journal.done.get(step_codec.timeout_name(signals[0]))
+        first_timeout = self._journal.done.get(record_names.timeout_name(signals[0]))
         is_first_for_one_signal = len(signals) == 1 and is_first
         if is_first_for_one_signal and not step_codec.is_timeout_in_other_step(first_timeout, scope):
             return signals[0]
-        return step_codec.signal_wait_name(signals, scope, self._numbers[key, scope])
+        return record_names.signal_wait_name(signals, scope, self._numbers[key, scope])
 
     def wait(self, name: str, signals: Sequence[str], scope: str | None, seconds: float | None, admit: Admit) -> Work:
         """Return the signal and its payload, or None after a timeout."""
         done = self._journal.done
-        timeout_name = step_codec.timeout_name(name)
+        timeout_name = record_names.timeout_name(name)
         if timeout_name in done:  # It timed out in an earlier attempt, so a signal that has arrived since is ignored.
             self._has_timed_out[frozenset(signals)] = True
             return None
@@ -162,7 +163,7 @@ class SignalWaits:
         return None
 
     def _first_received(self, signals: Sequence[str]) -> tuple[str, object] | None:
-        by_record = {step_codec.signal_name(signal): signal for signal in signals}
+        by_record = {record_names.signal_name(signal): signal for signal in signals}
         first = self._journal.first_of(by_record)
         return None if first is None else (by_record[first], self._journal.done[first])
 

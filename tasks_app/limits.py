@@ -8,7 +8,6 @@ MS_PER_DAY = 86_400_000
 
 # -- HTTP bodies and JSON
 FORM_BODY_BYTES_MAX = 2048 * KIB  # in the admin site; percent-encoding can triple the size of the largest value
-JSON_DEPTH_MAX = 64
 REFUSAL_SECONDS = 1.0  # A refusal at a limit is delayed this long, because clients would otherwise retry at once.
 
 # -- Tasks

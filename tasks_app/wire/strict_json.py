@@ -1,21 +1,21 @@
-"""A strict JSON parser that preserves numbers exactly as they were written, and reads documents as declared messages.
+"""Checks a document before msgspec reads it as a declared message, and gives each of its values' exact text.
 
-docs/reference/http-api.md lists the input that it rejects. It uses the standard library's C scanner, whose hooks refuse
-duplicate keys and `NaN`. The encoding is checked before scanning, and so is the depth, which could exhaust the
-scanner's recursion.
+docs/reference/http-api.md lists the input that it refuses. msgspec would accept duplicate keys and any depth. The depth
+is checked first, because it could exhaust the decoder's recursion.
 """
 
 import json
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from itertools import chain, compress, islice
-from operator import eq, itemgetter, ne
-from typing import Any, Final, NoReturn
+from itertools import islice
+from operator import eq
+from typing import Any, Final
 
-from tasks_app.contract.declarations import Fault, Message, quote_key, value_faults
+from tasks_app.contract.declarations import Fault, Message, value_faults
 from tasks_app.contract.declarations import child_path as child_path
 from tasks_app.contract.decoding import Malformed, decode
+from tasks_app.contract.json_rules import DuplicateKey, NotStrict, lone_surrogate_at, object_of, strict_decoder
 from tasks_app.errors import Detail, InvalidArgument, PayloadTooLarge
 from tasks_app.limits import JSON_DEPTH_MAX
 from tasks_app.wire.json_outline import Outline, is_too_deep
@@ -25,49 +25,15 @@ from tasks_app.wire.json_outline import Outline, is_too_deep
 _NUMBER_MARK: Final = "\ud800"
 
 _NOT_WHITE_SPACE = re.compile(r"[^ \t\n\r]")
-_SURROGATE_PAIR = re.compile(r"\\u[dD][89abAB][0-9a-fA-F]{2}\\u[dD][c-fC-F][0-9a-fA-F]{2}")
-_SURROGATE = re.compile(r"\\u[dD][89a-fA-F]")
 _UNSTORABLE = re.compile("[\0\ud800-\udfff]")
 _PLAIN_KEY_AND_COLON = re.compile(r'"([A-Za-z0-9_]{1,64})"[ \t\n\r]*:[ \t\n\r]*', re.ASCII)
-_EAGER_ROOT_MEMBERS_MAX = 64  # A root object with more members reads them only on demand. See `_read`.
 
 _KINDS = {'"': "string", "{": "object", "[": "array", "t": "boolean", "f": "boolean", "n": "null"}
 
-
-class _Fault(ValueError):
-    """Raised by the scanner's hooks: a duplicate key, `NaN` or `Infinity`."""
-
-
-class _DuplicateKey(_Fault):
-    def __init__(self, key: str) -> None:
-        super().__init__(f"the key {quote_key(key)} occurs twice in one object")
-
-
-def _object_of(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    members = dict(pairs)
-    if len(members) != len(pairs):
-        # The dictionary has the keys in the same order as the pairs, up to the first repeated one.
-        differs = map(ne, map(itemgetter(0), pairs), chain(members, [None]), strict=False)
-        raise _DuplicateKey(next(compress(pairs, differs))[0])
-    return members
-
-
-def _refuse_constant(word: str) -> NoReturn:
-    raise _Fault(f"{word} is not a JSON value")
-
-
-# `scan_once` is the scanner itself: it maps (text, start offset) to (value, end offset).
-_Scanner = Callable[[str, int], tuple[Any, int]]
-_scan: _Scanner = json.JSONDecoder(
-    object_pairs_hook=_object_of,
-    parse_int=_NUMBER_MARK.__add__,
-    parse_float=_NUMBER_MARK.__add__,
-    parse_constant=_refuse_constant,
-).scan_once  # type: ignore[attr-defined]
-# Finds the end of a value that `_scan` has already read. The value is discarded, so it goes to the cheap `len`.
-_skip: _Scanner = json.JSONDecoder(object_hook=len, parse_int=len, parse_float=len).scan_once  # type: ignore[attr-defined]
+_strict_decoder: Final = strict_decoder(parse_int=_NUMBER_MARK.__add__, parse_float=_NUMBER_MARK.__add__)
 _lenient_decoder: Final = json.JSONDecoder(parse_int=len, parse_float=len)
-_scan_string: Callable[[str, int, bool], tuple[str, int]] = json.decoder.scanstring  # type: ignore[attr-defined]
+# Finds the end of a value that has been read already. The value is discarded, so it goes to the cheap `len`.
+_skip: Final = json.JSONDecoder(object_hook=len, parse_int=len, parse_float=len).raw_decode
 _encode_sorted = json.JSONEncoder(sort_keys=True, separators=(",", ":")).encode
 
 
@@ -117,8 +83,8 @@ class JsonValue:
             if count_max is not None and next(found, None):
                 raise InvalidArgument.field(self.path, f"must have at most {count_max} members")
             try:
-                self._members = _object_of(pairs)
-            except _Fault as fault:  # only in a document from `parse_leniently`
+                self._members = object_of(pairs)
+            except DuplicateKey as fault:  # only in a document from `parse_leniently`
                 raise InvalidArgument.field(self.path, str(fault)) from None
         return self._members
 
@@ -138,23 +104,27 @@ def parse_document(body: bytes | str, *, depth_max: int = JSON_DEPTH_MAX) -> Jso
     start = _after_white_space(text, 0)
     if start == len(text):
         raise InvalidArgument.field("", "the body is required and must not be empty")
-    if (offset := _lone_surrogate_at(text)) is not None:
+    if (offset := lone_surrogate_at(text)) is not None:
         raise InvalidArgument.field(_path_at(text, offset, depth_max), "must not contain a lone surrogate")
     if is_too_deep(text, depth_max):
         path = _path_at(text, len(text), depth_max)
         raise InvalidArgument.field(path, f"must not be nested deeper than {depth_max} levels", limit=depth_max)
-    json_value = _read(text, start, depth_max)
-    _check_end(text, json_value._end)
-    return json_value
+    try:
+        return _read(text, start, _strict_decoder)
+    except DuplicateKey as fault:
+        path = Outline(text).path_of_object(_index_of_faulty_object(text, start), depth_max)
+        raise InvalidArgument.field(path, str(fault)) from None
+    except NotStrict as fault:
+        raise InvalidArgument.field(Outline(text).path_of_constant(depth_max), str(fault)) from None
 
 
 def is_strict(text: str) -> bool:
-    """Whether `parse_document` accepts the text. It is faster, because it builds no objects and locates no fault."""
+    """Whether `parse_document` accepts the text. It is faster, because it locates no fault."""
     try:
         text.encode()  # This raises for a surrogate that is not escaped.
-        if is_too_deep(text, JSON_DEPTH_MAX) or _lone_surrogate_at(text) is not None:
+        if is_too_deep(text, JSON_DEPTH_MAX) or lone_surrogate_at(text) is not None:
             return False
-        _, end = _value_at(text, _after_white_space(text, 0))
+        _, end = _strict_decoder.raw_decode(text, _after_white_space(text, 0))
     except ValueError:
         return False
     return _after_white_space(text, end) == len(text)
@@ -169,13 +139,7 @@ def parse_leniently(body: bytes | str, *, depth_max: int = JSON_DEPTH_MAX) -> Js
     text = _decode(body, depth_max)
     if is_too_deep(text, depth_max):
         text = Outline(text).emptied_below(depth_max)
-    start = _after_white_space(text, 0)
-    try:
-        value, end = _lenient_decoder.raw_decode(text, start)
-    except json.JSONDecodeError as fault:
-        raise _syntax_error(fault) from None
-    _check_end(text, end)
-    return JsonValue(text, start, end, value, "")
+    return _read(text, _after_white_space(text, 0), _lenient_decoder)
 
 
 def canonical(json_value: JsonValue) -> bytes:
@@ -209,98 +173,31 @@ def _decode(body: bytes | str, depth_max: int) -> str:
     return text
 
 
-def _lone_surrogate_at(text: str) -> int | None:
-    if "\\ud" not in text and "\\uD" not in text:
-        return None
-    # Without the escaped backslashes, each backslash begins an escape. The replacements keep the offsets.
-    without_pairs = _SURROGATE_PAIR.sub(" " * len(r"\ud83d\ude00"), text.replace("\\\\", "  "))
-    lone = _SURROGATE.search(without_pairs)
-    return None if lone is None else lone.start()
-
-
-def _check_end(text: str, value_end: int) -> None:
-    end = _after_white_space(text, value_end)
-    if end != len(text):
-        raise InvalidArgument.field("", "must be a single JSON value with nothing after it", offset=end)
-
-
-def _syntax_error(fault: json.JSONDecodeError) -> InvalidArgument:
-    return InvalidArgument.field("", f"is not valid JSON (line {fault.lineno}, column {fault.colno}): {fault.msg}")
-
-
-def _read(text: str, start: int, depth_max: int) -> JsonValue:
-    """Parses the root value. An object's members are built in the same pass, because callers will ask for them.
-
-    An object with more members than any of Orbit's messages is user data, and is scanned as one value.
-    """
+def _read(text: str, start: int, decoder: json.JSONDecoder) -> JsonValue:
     try:
-        members = _parse_root_members(text, start) if text[start] == "{" else None
-        if members is None:
-            value, end = _value_at(text, start)
-            return JsonValue(text, start, end, value, "")
+        value, end = decoder.raw_decode(text, start)
     except json.JSONDecodeError as fault:
-        raise _syntax_error(fault) from None
-    except _DuplicateKey as fault:
-        path = Outline(text).path_of_object(_index_of_faulty_object(text, start), depth_max)
-        raise InvalidArgument.field(path, str(fault)) from None
-    except _Fault as fault:
-        raise InvalidArgument.field(Outline(text).path_of_constant(depth_max), str(fault)) from None
-    last_end = next(reversed(members.values()))._end if members else start + 1
-    value = {key: child._value for key, child in members.items()}
-    json_value = JsonValue(text, start, _after_white_space(text, last_end) + 1, value, "")
-    json_value._members = members
-    return json_value
+        reason = f"is not valid JSON (line {fault.lineno}, column {fault.colno}): {fault.msg}"
+        raise InvalidArgument.field("", reason) from None
+    if (rest := _after_white_space(text, end)) != len(text):
+        raise InvalidArgument.field("", "must be a single JSON value with nothing after it", offset=rest)
+    return JsonValue(text, start, end, value, "")
 
 
-def _parse_root_members(text: str, start: int) -> dict[str, JsonValue] | None:
-    pairs: list[tuple[str, JsonValue]] = []
-    for pair in _members(text, start, path="", values=None):
-        pairs.append(pair)
-        if len(pairs) > _EAGER_ROOT_MEMBERS_MAX:
-            return None
-    return _object_of(pairs)
-
-
-def _value_at(text: str, at: int) -> tuple[Any, int]:
-    try:
-        return _scan(text, at)
-    except StopIteration as stop:  # The scanner raises this, with the offset, where no value begins.
-        raise json.JSONDecodeError("Expecting value", text, stop.value) from None
-
-
-def _members(text: str, start: int, path: str, values: dict[str, Any] | None) -> Iterator[tuple[str, JsonValue]]:
-    """Yields each member of the object at `start`. If its `values` are known, they are not parsed again."""
-    at = _after_white_space(text, start + 1)
-    if text[at : at + 1] == "}":
-        return
-    while True:
+def _members(text: str, start: int, path: str, values: dict[str, Any]) -> Iterator[tuple[str, JsonValue]]:
+    at = start
+    while values and text[at] != "}":
+        at = _after_white_space(text, at + 1)
         if plain := _PLAIN_KEY_AND_COLON.match(text, at):  # nearly every key, in one step
             key, at = plain[1], plain.end()
             member_path = f"{path}.{key}" if path else key
         else:
-            key, at = _key_and_colon(text, at)
+            key, key_end = _skip(text, at)
+            at = _after_white_space(text, _after_white_space(text, key_end) + 1)
             member_path = child_path(path, key)
-        if values is None:
-            value, end = _value_at(text, at)
-        else:
-            value, end = values[key], _skip(text, at)[1]
-        yield key, JsonValue(text, at, end, value, member_path)
+        end = _skip(text, at)[1]
+        yield key, JsonValue(text, at, end, values[key], member_path)
         at = _after_white_space(text, end)
-        if text[at : at + 1] == "}":
-            return
-        if text[at : at + 1] != ",":
-            raise json.JSONDecodeError("Expecting ',' delimiter", text, at)
-        at = _after_white_space(text, at + 1)
-
-
-def _key_and_colon(text: str, at: int) -> tuple[str, int]:
-    if text[at : at + 1] != '"':
-        raise json.JSONDecodeError("Expecting property name enclosed in double quotes", text, at)
-    key, at = _scan_string(text, at + 1, True)
-    at = _after_white_space(text, at)
-    if text[at : at + 1] != ":":
-        raise json.JSONDecodeError("Expecting ':' delimiter", text, at)
-    return key, _after_white_space(text, at + 1)
 
 
 def _elements(text: str, start: int, path: str, values: list[Any]) -> list[JsonValue]:

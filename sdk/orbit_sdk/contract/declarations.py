@@ -8,7 +8,6 @@ A field has two kinds of requirement, which are checked separately so that calle
 The published schemas are derived from each annotation's JSON Schema keywords.
 """
 
-import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cache
@@ -16,11 +15,11 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, Optional, TypeVar
 
 from msgspec import UNSET, Meta, Raw, Struct, defstruct, inspect, structs
 
+from .json_rules import quote_key
 from .limits import NAME_LENGTH_MAX
 
 T = TypeVar("T")
 _PLAIN_KEY = re.compile(r"[A-Za-z0-9_]{1,64}", re.ASCII)
-_KEY_SHOWN_MAX = 64
 
 # A member that may be left out, and then reads as None, but must not be `null`. One that may be `null` is `T | None`.
 if TYPE_CHECKING:
@@ -155,10 +154,6 @@ def child_path(path: str, key: str) -> str:
     if _PLAIN_KEY.fullmatch(key) is None:
         return f"{path}[{quote_key(key)}]"
     return f"{path}.{key}" if path else key
-
-
-def quote_key(key: str) -> str:
-    return json.dumps(key if len(key) <= _KEY_SHOWN_MAX else key[:_KEY_SHOWN_MAX] + "…")
 
 
 def unwrapped(info: inspect.Type) -> tuple[inspect.Type, Mapping[str, Any], bool]:

@@ -10,6 +10,7 @@ BODY_BYTES_MAX = 384 * KIB
 BATCH_BODY_BYTES_MAX = 512 * KIB
 # The levels of {"items": [{"task": …}]} do not count, so that a task may be nested as deeply in a batch as alone.
 BATCH_ENVELOPE_LEVELS = 3
+JSON_DEPTH_MAX = 64
 PAYLOAD_BYTES_MAX = 256 * KIB
 RESULT_BYTES_MAX = 256 * KIB
 ERROR_DETAILS_BYTES_MAX = 64 * KIB
@@ -44,6 +45,15 @@ QUOTA_MAX = 2**53 - 1  # the largest integer that every JSON parser reads exactl
 START_RATE_STARTS_MAX = 1_000_000
 START_RATE_PER_MS_MAX = 2_678_400_000  # 31 days
 DEBOUNCE_WAIT_MS_MAX = 86_400_000
+# A submission must not have both members of a pair. The error names the first.
+EXCLUSIVE_MEMBERS = (
+    ("delay_ms", "available_at"),
+    ("debounce", "available_at"),
+    ("debounce", "delay_ms"),
+    ("unique_key", "debounce"),
+    ("unique_key", "parent_task_id"),
+    ("sequence_key", "debounce"),
+)
 
 # The worker protocol.
 FRAME_BYTES_MAX = 1024 * KIB

@@ -37,15 +37,6 @@ QueueChoice = Annotated[Name, doc("The queue's name or ID. An alternative to `qu
 QueueId = Annotated[str, form(ID_PATTERN, f"{ID_RULE}; to give a name, use queue")]
 _Backoff = Annotated[int, between(0, limits.RETRY_BACKOFF_MS_MAX)]
 _PARENT: Final = ("parent_task_id", "parent_fencing_token")
-# The first member of each pair is refused together with the second.
-_EXCLUSIVE: Final = (
-    ("delay_ms", "available_at"),
-    ("debounce", "available_at"),
-    ("debounce", "delay_ms"),
-    ("unique_key", "debounce"),
-    ("unique_key", "parent_task_id"),
-    ("sequence_key", "debounce"),
-)
 
 
 class Retry(Message):
@@ -207,7 +198,7 @@ class TaskRequest(StoredOptions):
     ] = None
 
     def conflicts(self) -> Iterator[Fault | None]:
-        for name, other in _EXCLUSIVE:
+        for name, other in limits.EXCLUSIVE_MEMBERS:
             if getattr(self, name) is not None and getattr(self, other) is not None:
                 yield Fault(name, f"must not be given together with {other}")
         if self.sequence_on_failure is not None and self.sequence_key is None:

@@ -17,13 +17,15 @@ from decimal import Decimal
 from functools import cache
 from typing import Any, NoReturn, Self
 
-DEPTH_MAX = 64  # levels of nesting that Orbit accepts in a document
+from orbit_sdk.contract.json_rules import NotStrict, lone_surrogate_at, strict_decoder
+from orbit_sdk.contract.limits import JSON_DEPTH_MAX
+
 _DIGITS_MAX = 4000  # Python refuses to convert more than 4300 digits at once.
 _INTEGER_BITS_MAX = 8192  # such an integer has fewer than _DIGITS_MAX digits
-_SURROGATE_ESCAPE = re.compile(r"\\u[dD][89a-fA-F]")
 _NUMBER = re.compile(r"-?(?:0|[1-9]\d*)(?:\.\d+)?(?:[eE][+-]?\d+)?", re.ASCII)
 _DECIMAL_MARK = re.compile(r"E(?:-0|[+-]000\d+)$")  # the exponents that `MarkedDecimal` writes
 
+_LONE_SURROGATE = "has a lone surrogate in a string"
 _NOT_AWAITED = (
     ". It was never awaited, so its code has not run. Add `await`, or, if a decorator wraps an `async def`, make its "
     "wrapper `async def` too"
@@ -94,9 +96,8 @@ def decode(data: bytes | str, *, numbers: Numbers = Numbers.EXACT) -> Any:
     if text.startswith("\ufeff"):
         raise InvalidJson("begins with a byte order mark")
     value = _decode(text, numbers, int)
-    # Valid UTF-8 can express a lone surrogate only by an escape, so most documents skip this check.
-    if _SURROGATE_ESCAPE.search(text) is not None:
-        _refuse_lone_surrogates(value)
+    if lone_surrogate_at(text) is not None:
+        raise InvalidJson(_LONE_SURROGATE)
     return value
 
 
@@ -108,8 +109,8 @@ def _decode(text: str, numbers: Numbers, parse_int: Callable[[str], int]) -> Any
         raise InvalidJson("is nested too deeply") from None
     except json.JSONDecodeError as error:
         raise JsonSyntaxError(error) from None
-    except InvalidJson:
-        raise
+    except NotStrict as error:
+        raise InvalidJson(f"is not strict JSON: {error}") from None
     except ValueError:  # the scanner's only other error: an integer with more digits than int() accepts
         return _decode(text, numbers, _long_integer)
 
@@ -118,7 +119,7 @@ def _decode(text: str, numbers: Numbers, parse_int: Callable[[str], int]) -> Any
 def _decoder(numbers: Numbers, parse_int: Callable[[str], int]) -> json.JSONDecoder:
     fraction = {Numbers.EXACT: _exact_number, Numbers.DECIMAL: _decimal_number, Numbers.LITERAL: Literal}[numbers]
     integer = Literal if numbers is Numbers.LITERAL else parse_int
-    return json.JSONDecoder(parse_float=fraction, parse_int=integer, parse_constant=_refuse, object_pairs_hook=_object)
+    return strict_decoder(parse_int=integer, parse_float=fraction)
 
 
 def _long_integer(text: str) -> int:
@@ -149,45 +150,22 @@ def _exact_number(text: str) -> float | Decimal | Literal:
     return number if float_is_exact else exact
 
 
-def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    result = dict(pairs)
-    if len(result) != len(pairs):
-        seen: set[str] = set()
-        for key, _ in pairs:
-            if key in seen:
-                raise InvalidJson(f"has the key {key!r} twice in one object")
-            seen.add(key)
-    return result
-
-
 def _refuse(constant: object) -> NoReturn:
     raise InvalidJson(f"{constant} is not JSON")
-
-
-def _refuse_lone_surrogates(value: Any) -> None:
-    stack = [value]
-    while stack:
-        item = stack.pop()
-        if isinstance(item, str):
-            _check_utf8(item)
-        elif isinstance(item, dict):
-            stack.extend([*item, *item.values()])
-        elif isinstance(item, list):
-            stack.extend(item)
 
 
 def _check_utf8(text: str) -> None:
     try:
         text.encode("utf-8")
     except UnicodeEncodeError:
-        raise InvalidJson("has a lone surrogate in a string") from None
+        raise InvalidJson(_LONE_SURROGATE) from None
 
 
 _ENCODER = json.JSONEncoder(ensure_ascii=False, check_circular=False, allow_nan=False, separators=(",", ":"))
 
 
 def encode(value: Any, *, envelope_levels: int = 0) -> bytes:
-    """Return compact JSON, or raise InvalidJson. The outermost `envelope_levels` do not count toward DEPTH_MAX."""
+    """Return compact JSON, or raise InvalidJson. The outermost `envelope_levels` do not count toward JSON_DEPTH_MAX."""
     return encode_text(value, level=1 - envelope_levels).encode("utf-8")
 
 
@@ -219,12 +197,12 @@ def is_plain(value: Any, level: int = 1) -> bool:
         return bool(value.bit_length() < _INTEGER_BITS_MAX)
     if kind is float:
         return math.isfinite(value)
-    if kind is dict and level <= DEPTH_MAX:
+    if kind is dict and level <= JSON_DEPTH_MAX:
         for key, item in value.items():
             if type(key) is not str or not is_plain(item, level + 1):
                 return False
         return True
-    if (kind is list or kind is tuple) and level <= DEPTH_MAX:
+    if (kind is list or kind is tuple) and level <= JSON_DEPTH_MAX:
         for item in value:
             if not is_plain(item, level + 1):
                 return False
@@ -249,8 +227,8 @@ def _write(value: Any, level: int) -> str:
     if not isinstance(value, dict | frozendict | list | tuple):
         cause = _NOT_AWAITED if isinstance(value, Coroutine) else ""
         raise InvalidJson(f"a value of type {type(value).__name__} cannot be written as JSON{cause}")
-    if level > DEPTH_MAX:
-        raise InvalidJson(f"has more than {DEPTH_MAX} levels")
+    if level > JSON_DEPTH_MAX:
+        raise InvalidJson(f"has more than {JSON_DEPTH_MAX} levels")
     if isinstance(value, dict | frozendict):
         return "{" + ",".join(f"{_key(key)}:{_write(item, level + 1)}" for key, item in value.items()) + "}"
     return "[" + ",".join(_write(item, level + 1) for item in value) + "]"
@@ -265,7 +243,7 @@ def _key(key: object) -> str:
 def invalid_value_path(value: Any) -> str:
     """Return the path of the first value that `encode` rejects, or "" for the root."""
     place = ""
-    for _ in range(DEPTH_MAX):
+    for _ in range(JSON_DEPTH_MAX):
         if isinstance(value, dict | frozendict):
             members = [(f".{key}" if place else str(key), item) for key, item in value.items()]
         elif isinstance(value, list | tuple):

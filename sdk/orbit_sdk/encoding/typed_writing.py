@@ -9,8 +9,9 @@ from enum import Enum
 from types import NoneType
 from typing import Any, NamedTuple
 
+from orbit_sdk.contract.limits import JSON_DEPTH_MAX
 from orbit_sdk.encoding import pydantic_models
-from orbit_sdk.encoding.jsoncodec import DEPTH_MAX, InvalidJson, decode, encode_text, is_plain
+from orbit_sdk.encoding.jsoncodec import InvalidJson, decode, encode_text, is_plain
 from orbit_sdk.encoding.text_forms import TEXT_TYPES, text_form
 from orbit_sdk.encoding.typed_json import TypeMismatch
 from orbit_sdk.encoding.typed_marks import unwrapped, wrapped
@@ -137,8 +138,8 @@ def _converted(root: Any, place: str, *, is_typed: bool) -> Any:
     """Replace enums and lazy translations, and with `is_typed` also text types, objects and integer keys."""
 
     def convert(value: Any, level: int) -> Any:
-        if level > DEPTH_MAX:
-            raise InvalidRequest(place, f"has more than {DEPTH_MAX} levels")
+        if level > JSON_DEPTH_MAX:
+            raise InvalidRequest(place, f"has more than {JSON_DEPTH_MAX} levels")
         if _is_django_model(value):
             advice = "Pass its primary key (`.pk`), and load it where it is needed"
             raise InvalidRequest(place, f"an instance of the model {value.__class__.__name__} cannot be sent. {advice}")

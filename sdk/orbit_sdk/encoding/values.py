@@ -12,7 +12,8 @@ from enum import Enum
 from types import GenericAlias, NoneType, UnionType
 from typing import Any
 
-from orbit_sdk.encoding.jsoncodec import DEPTH_MAX, MarkedDecimal
+from orbit_sdk.contract.limits import JSON_DEPTH_MAX
+from orbit_sdk.encoding.jsoncodec import MarkedDecimal
 from orbit_sdk.encoding.signatures import class_annotations, signature_of
 
 
@@ -25,12 +26,12 @@ def copied[T](value: T) -> T:
 
 
 def marked(value: Any) -> Any:
-    return _with_decimals(value, MarkedDecimal, DEPTH_MAX)
+    return _with_decimals(value, MarkedDecimal, JSON_DEPTH_MAX)
 
 
 def unmarked(value: Any) -> Any:
     """Undo `marked`."""
-    return _with_decimals(value, Decimal, DEPTH_MAX)
+    return _with_decimals(value, Decimal, JSON_DEPTH_MAX)
 
 
 def _with_decimals(value: Any, kind: type[Decimal], levels_left: int, parents: tuple[int, ...] = ()) -> Any:

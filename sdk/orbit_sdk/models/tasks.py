@@ -17,6 +17,7 @@ from orbit_sdk.models.debounce import Debounce, read_debounce
 from orbit_sdk.states import ENDS, RetryMode, TaskState
 
 SequenceOnFailure = Literal["halt", "continue"]
+_UNIQUE_CHILD = "cannot be set for a child task: submit a unique task with enqueue() or delay()"
 
 
 @dataclass(frozen=True)
@@ -139,7 +140,7 @@ class SubmitTask[R = Any]:
 
     def members(self, *, place: str = "task") -> dict[str, Any]:
         """Return the fields that were given, as JSON. Raises InvalidRequest, whose field name starts with `place`."""
-        self._check_unique_key(place)
+        self._check_combinations(place)
         self._check_sequence(place)
         for flag in ("sensitive", "undo", "committed"):
             if type(getattr(self, flag)) is not bool:
@@ -167,14 +168,11 @@ class SubmitTask[R = Any]:
         set_fields = without_none({**vars(self), **json_fields, "sensitive": self.sensitive or None, "payload": None})
         return {**set_fields, "payload": self.payload}
 
-    def _check_unique_key(self, place: str) -> None:
-        if self.unique_key is None:
-            return
-        if self.debounce is not None:
-            raise InvalidRequest(f"{place}.unique_key", "cannot be combined with debounce")
-        if self.parent_task_id is not None:
-            reason = "cannot be set for a child task: submit a unique task with enqueue() or delay()"
-            raise InvalidRequest(f"{place}.unique_key", reason)
+    def _check_combinations(self, place: str) -> None:
+        for name, other in limits.EXCLUSIVE_MEMBERS:
+            if getattr(self, name) is not None and getattr(self, other) is not None:
+                reason = _UNIQUE_CHILD if other == "parent_task_id" else f"cannot be combined with {other}"
+                raise InvalidRequest(f"{place}.{name}", reason)
 
     def _check_sequence(self, place: str) -> None:
         if self.sequence_on_failure not in (None, *get_args(SequenceOnFailure)):
@@ -182,8 +180,6 @@ class SubmitTask[R = Any]:
             raise InvalidRequest(f"{place}.sequence_on_failure", reason)
         if self.sequence_key is None and self.sequence_on_failure is not None:
             raise InvalidRequest(f"{place}.sequence_on_failure", "needs sequence_key")
-        if self.sequence_key is not None and self.debounce is not None:
-            raise InvalidRequest(f"{place}.sequence_key", "cannot be combined with debounce")
 
     def _debounce_json(self, place: str) -> dict[str, Any] | None:
         debounce: object = self.debounce
@@ -191,15 +187,11 @@ class SubmitTask[R = Any]:
             return None
         if not isinstance(debounce, Debounce):
             raise InvalidRequest(f"{place}.debounce", f"must be a Debounce(key, wait), not {debounce!r}")
-        if self.available_at is not None or self.delay_ms is not None:
-            raise InvalidRequest(f"{place}.debounce", "cannot be combined with available_at or delay_ms")
         return debounce.as_json(place=f"{place}.debounce")
 
     def as_json(self, credentials: Credentials, *, place: str = "task") -> dict[str, Any]:
         """Return the request body. Raises InvalidRequest for an invalid field or an unknown queue."""
         document = self.members(place=place)
-        if self.available_at is not None and self.delay_ms is not None:
-            raise InvalidRequest(f"{place}.delay_ms", "cannot be combined with available_at")
         if (self.parent_task_id is None) != (self.parent_fencing_token is None):
             raise InvalidRequest(f"{place}.parent_task_id", "and parent_fencing_token must be set together")
         for name in ("priority", "delay_ms", "expires_in_ms", "attempt_timeout_ms"):

@@ -73,7 +73,7 @@ def test_a_batch_may_be_json_lines(api: FakeApi, orbit: Orbit, text: str, keys: 
         (SUBMIT, "{'a': 1}", "straight double quotes"),
         (SUBMIT, '{"a": "x\ty"}', r"as \t"),
         (SUBMIT, r'{"a": "C:\data"}', r"as \\"),
-        (SUBMIT, '{"a": NaN}', "NaN is not JSON"),
+        (SUBMIT, '{"a": NaN}', "NaN is not a JSON value"),
         (SUBMIT, '{"a": 1, "a": 2}', "'a' twice"),
         (SUBMIT, '{\n"a": "订单"}'.encode("gbk"), "save it as UTF-8"),
         (SUBMIT, "{}".encode("utf-16")[:-1], "save it as UTF-8"),

@@ -8,11 +8,11 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from orbit_sdk.contract.limits import JSON_DEPTH_MAX
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.defining.payloads import declared_task, known_task
 from orbit_sdk.contrib.django.defining.task import copy_task
 from orbit_sdk.contrib.django.results.building import new_result
-from orbit_sdk.encoding.jsoncodec import DEPTH_MAX
 from orbit_sdk.encoding.typed_marks import is_wrapped
 from orbit_sdk.encoding.values import marked
 from orbit_sdk.tasks.call_types import CallTypes
@@ -38,8 +38,8 @@ class DjangoStepValues(StepValues):
             return {_MARK: {"id": value.id, "task": value.task.module_path, "backend": value.backend}}
         if not isinstance(value, Mapping | list | tuple):
             return value
-        if depth > DEPTH_MAX:
-            raise invalid_result(self.step, f"it has more than {DEPTH_MAX} levels")
+        if depth > JSON_DEPTH_MAX:
+            raise invalid_result(self.step, f"it has more than {JSON_DEPTH_MAX} levels")
         if isinstance(value, Mapping):
             return {key: self._with_references(item, depth + 1) for key, item in value.items()}
         return [self._with_references(item, depth + 1) for item in value]
@@ -90,8 +90,8 @@ def _convert(value: Any, depth: int) -> Any:
         return _text(value)
     if isinstance(value, str) or not isinstance(value, Mapping | Sequence):
         return value
-    if depth > DEPTH_MAX:
-        raise _unsendable(f"it has more than {DEPTH_MAX} levels")
+    if depth > JSON_DEPTH_MAX:
+        raise _unsendable(f"it has more than {JSON_DEPTH_MAX} levels")
     if isinstance(value, Sequence):
         return [_convert(item, depth + 1) for item in value]
     converted = {}

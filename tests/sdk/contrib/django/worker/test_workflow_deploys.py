@@ -157,6 +157,19 @@ def test_patched_is_true_in_an_old_run_that_has_not_come_so_far_even_with_an_ear
     assert finish(project) == ["check", True]
 
 
+@pytest.mark.parametrize("name", ["try the card", "seat:released"])
+def test_patched_is_false_after_a_step_whose_name_resembles_that_of_a_failure(project, name):
+    def before(context):
+        context.step(name, int)
+
+    def wait(context):
+        context.wait_for("approved")
+
+    project.start(version(1, before, wait))
+    defined["body"] = version(2, before, wait)
+    assert finish(project) == [False]
+
+
 def test_patched_is_true_in_a_new_run_that_has_received_a_signal_inside_a_step(project):
     def body(context):
         context.step("first approval", context.wait_for, "first")

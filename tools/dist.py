@@ -128,7 +128,7 @@ def git_source(folder: Path) -> Source:
     author = ["-c", "user.name=make dist", "-c", "user.email=dist@localhost"]
     _run([*git, "add", "--all"])
     _run([*git, *author, "commit", "--quiet", "--no-verify", "--no-gpg-sign", "--message", "Working tree"])
-    url = repository.as_uri().replace("file:///", "file://localhost/")
+    url = repository.as_uri()
     return Source(f"orbit-sdk[EXTRAS] @ git+{url}#subdirectory=sdk", url)
 
 

@@ -101,10 +101,8 @@ def _source_for(origin: dict[str, Any]) -> ServerSource:
     if urlsplit(origin["url"]).query:  # The query may be a secret, and the URL without it may name other code.
         raise NoServerSource(f"the SDK was installed from {url} with a query string, which is not reused")
     if "vcs_info" in origin:
-        # Older versions of pip reject a named `git+file` requirement whose URL has no host.
-        repository = url.replace("file:///", "file://localhost/", 1)
         vcs, commit = origin["vcs_info"]["vcs"], origin["vcs_info"]["commit_id"]
-        return _in_same_tree(f"{vcs}+{repository}@{commit}", subdirectory)
+        return _in_same_tree(f"{vcs}+{url}@{commit}", subdirectory)
     if "archive_info" in origin and subdirectory:  # an archive of the whole repository
         return _in_same_tree(url, subdirectory)
     parts = urlsplit(url)
@@ -125,7 +123,7 @@ def _at_url(url: str) -> ServerSource:
         raise NoServerSource("the URL must begin with its scheme, such as git+https://")
     if parts.query or parts.password or (parts.username and not parts.scheme.endswith("ssh")):
         raise NoServerSource("the URL must not contain credentials or a query string; use SSH or a credential helper")
-    return ServerSource(url.replace("git+file:///", "git+file://localhost/", 1))
+    return ServerSource(url)
 
 
 def _in_same_tree(url: str, sdk_directory: str) -> ServerSource:

@@ -61,7 +61,7 @@ def findings():
         ("postgres://localhost/shop", [WHEEL], "[postgresql] @ {wheel}"),
         ("mysql://localhost/shop", [".", "--extra=otel"], "[mysql,otel] @ {wheel}"),
         ("sqlite:///orbit.sqlite3", [str(ROOT)], f" @ {ROOT.as_uri()}"),
-        ("sqlite:///orbit.sqlite3", ["git+file:///srv/orbit@v1"], " @ git+file://localhost/srv/orbit@v1"),
+        ("sqlite:///orbit.sqlite3", ["git+file:///srv/orbit@v1"], " @ git+file:///srv/orbit@v1"),
     ],
 )
 def test_the_server_is_installed_with_its_driver(node, tmp_path, database, arguments, expected):

@@ -93,7 +93,7 @@ def git(url, commit=COMMIT, subdirectory="sdk"):
     [
         (git("https://example.com/orbit.git"), f"git+https://example.com/orbit.git@{COMMIT}"),
         (git("ssh://git@example.com:2222/orbit.git"), f"git+ssh://git@example.com:2222/orbit.git@{COMMIT}"),
-        (git("file:///srv/orbit"), f"git+file://localhost/srv/orbit@{COMMIT}"),
+        (git("file:///srv/orbit"), f"git+file:///srv/orbit@{COMMIT}"),
         (
             git("https://example.com/all.git", subdirectory="vendor/orbit/sdk/"),
             f"git+https://example.com/all.git@{COMMIT}#subdirectory=vendor/orbit",

@@ -74,7 +74,7 @@ def test_a_batch_may_be_json_lines(api: FakeApi, orbit: Orbit, text: str, keys: 
         (SUBMIT, '{"a": "x\ty"}', r"as \t"),
         (SUBMIT, r'{"a": "C:\data"}', r"as \\"),
         (SUBMIT, '{"a": NaN}', "NaN is not a JSON value"),
-        (SUBMIT, '{"a": 1, "a": 2}', "'a' twice"),
+        (SUBMIT, '{"a": 1, "a": 2}', '"a" occurs twice'),
         (SUBMIT, '{\n"a": "订单"}'.encode("gbk"), "save it as UTF-8"),
         (SUBMIT, "{}".encode("utf-16")[:-1], "save it as UTF-8"),
         (BATCH, item_line("a").replace("\u2028", "").encode("gbk"), "save it as UTF-8"),

@@ -59,7 +59,7 @@ def test_late_calls_in_their_successors_transaction_are_no_fault(
         (f"{GROUPS}.NOT_STARTED", (), "did not replace"),
         (f"{Submission.__module__}.Submission.precedes", lambda call, other: True, "replaced by the older"),
         (f"{GROUPS}._Replacement", lambda successor_id, actor: ("f" * 32, actor), "no task of its burst remained"),
-        ("tasks_app.rules.submission_request.due_at", lambda debounce, now, group: now + 10**8, "after its burst"),
+        ("tasks_app.contract.start_times.due_at", lambda debounce, now, group: now + 10**8, "after its burst"),
     ],
 )
 def test_a_planted_bug_is_noticed(tenant: Tenant, monkeypatch: pytest.MonkeyPatch, target, bug, finding: str) -> None:

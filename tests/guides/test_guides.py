@@ -32,7 +32,7 @@ def start(project, stack, name, *arguments):
 @pytest.mark.database
 @pytest.mark.timeout(1800)
 @pytest.mark.postgresql_only("is what most projects use")
-@pytest.mark.parametrize("release", ["current", pytest.param(LATEST, marks=pytest.mark.beyond_ci)])
+@pytest.mark.parametrize("release", ["current", LATEST])
 def test_every_example_does_what_its_guide_says(release, tmp_path, subtests):
     source = ROOT if release == "current" else checkout_of(release)
     pages = list(pages_in(source / "docs"))

@@ -5,6 +5,8 @@ import itertools
 from collections import Counter
 from functools import partial
 
+import pytest
+
 from lifecycle_app.states import AckResult, Decision, IntentState
 from tasks_app.errors import OrbitError
 from tests.lifecycle_app.site import Site, confirm, progress
@@ -19,6 +21,7 @@ PREPARE_WORDS = ["refuse", "error", "drop", "garbage", "bad_size"]
 SCRIPTS = [*itertools.product(["ok", "size:3"], SUBMIT_WORDS), *itertools.product(PREPARE_WORDS, ["accept"])]
 
 
+@pytest.mark.slow
 def test_at_most_one_submit_per_generation_whatever_the_upstream_does(site: Site):
     for gid, (prepare, submit) in enumerate(SCRIPTS, start=1):
         site.play.will("prepare", gid, prepare)

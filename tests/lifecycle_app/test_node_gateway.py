@@ -219,6 +219,7 @@ class TestFuzz:
     NUMBERS = (0, 1, 2, 4, 5, 100, 101, -1, 2**31, 2**53 + 1, 2**63 - 1, 2**63, 1.0, 1e3, 0.5, 10**30)
     OTHERS = (None, True, False, [], {}, [[]], "1")
 
+    @pytest.mark.slow
     def test_whatever_a_node_sends_is_answered_or_ends_its_connection_alone(
         self, site: Site, running: RunningPart, caplog: pytest.LogCaptureFixture
     ):

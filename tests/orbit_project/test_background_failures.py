@@ -36,6 +36,7 @@ call_command(*sys.argv[1:])
 SERVE = ["orbit_serve", "--bind=127.0.0.1:0"]
 
 
+@pytest.mark.slow
 @pytest.mark.database
 @pytest.mark.processes
 @pytest.mark.parametrize(

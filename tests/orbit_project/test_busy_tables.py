@@ -77,6 +77,7 @@ def wait_for_output(command, text):
     eventually(lambda: text in command.output(), SECONDS, describe=command.output)
 
 
+@pytest.mark.slow
 def test_a_report_stops_neither_queries_nor_an_earlier_release(tmp_path, stack):
     url = stack.enter_context(migrated_database("report"))
     with report(url, "django_session") as name:

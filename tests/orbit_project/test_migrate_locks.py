@@ -14,6 +14,7 @@ from tests.tasks_app import factories as f
 pytestmark = [pytest.mark.postgresql_only("its locks and snapshots"), pytest.mark.database]
 
 
+@pytest.mark.slow
 def test_a_migration_gives_way_to_queries_until_its_table_is_free(tmp_path):
     log = tmp_path / "log"
     log.touch()

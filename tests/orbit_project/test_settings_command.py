@@ -67,6 +67,7 @@ def test_the_version_is_orbits_and_needs_no_settings():
 HELP_OF_EVERY_COMMAND = program_source(__file__, "settings_command_help_of_every_command")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "environ", [{}, {"ORBIT_LEASE_MS": "soon", "ORBIT_DATABASE_URL": "mysql://nobody@127.0.0.1:1/x"}]
 )

@@ -82,6 +82,7 @@ def test_a_worker_runs_a_task_from_a_server_elsewhere(run):
         assert node.report_of(attempt).outcome == "SUCCEEDED"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "refusal"),
     [

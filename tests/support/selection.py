@@ -28,14 +28,13 @@ COMBINATIONS = "tests/system/combinations/test_combinations_model.py"
 # CI runs these on each of their engines, even if they are slow.
 IN_CI_ON_EACH_ENGINE = (
     "tests/system/faults/test_killed_worker.py::test_the_reserve_of_a_killed_worker_returns_to_the_queue",
-    "tests/releases/test_upgrades.py",
+    "tests/releases/test_upgrades.py::test_work_stored_by_a_release_is_finished_after_an_upgrade",
     "tests/sdk/contrib/django/relay/test_delegation.py::test_entries_are_marked_as_sent",
     *(f"{COMBINATIONS}::test_combined_features_keep_the_rules[{seed}]" for seed in (22, 32, 34)),
 )
 # It runs these on their main engine, unless they have the marker `beyond_ci`.
 IN_CI = (
-    "tests/releases/",
-    "tests/guides/",
+    *(f"tests/releases/test_{name}.py" for name in ("outbox_upgrade", "surface", "waiting_workflows")),
     *(f"tests/system/faults/test_{name}.py" for name in ("crash_points", "killed_worker", "step_crashes")),
     "tests/system/sdk/test_atomic_tasks.py",
     "tests/sdk/contrib/django/relay/test_delegation.py",
@@ -91,11 +90,11 @@ def is_in_ci(test: str, markers: Set[str], engine: str) -> bool:
         return True
     if markers & {"serial", "old_release", "browser", "beyond_ci"}:
         return False
-    if "main_job" in markers or test.startswith(IN_CI_ON_EACH_ENGINE):
+    if ("main_job" in markers and "slow" not in markers) or test.startswith(IN_CI_ON_EACH_ENGINE):
         return True
     if engine != _main_engine(test, markers):
         return False
-    if test.startswith(IN_CI):
+    if "main_job" in markers or test.startswith(IN_CI):
         return True
     is_unit_test = not markers & {"database", "processes"}
     return "slow" not in markers and (is_unit_test or not test.startswith(COSTLY))

@@ -43,6 +43,7 @@ def assert_one_line(done, status):
     assert done.returncode == status
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize(
     ("command", "status"),
@@ -59,6 +60,7 @@ def test_a_command_of_a_project(engine, command, status, tmp_path):
     assert_one_line(project_on(engine, tmp_path)(*command.split()), status)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize(
     "command",

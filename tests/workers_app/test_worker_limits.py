@@ -25,6 +25,7 @@ def test_frame_over_the_limit_is_1009(worker: Worker) -> None:
     assert worker.closed() == 1009
 
 
+@pytest.mark.slow
 def test_slow_reader_is_cut_and_its_reservations_return(node: Node) -> None:
     slow = node.socket()
     slow.connection.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)

@@ -36,6 +36,7 @@ SERVERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_counts_are_stored_at_a_clean_shutdown(fresh_site: Site, tmp_path: Path, server: str) -> None:
     out, log = tmp_path / "out", tmp_path / "log"

@@ -470,6 +470,7 @@ def test_worker_runs_an_app_of_a_django_project_and_drains_on_sigterm(tmp_path: 
     assert (logged["level"], logged["logger"], logged["message"]) == ("INFO", "mine", "it runs")
 
 
+@pytest.mark.slow
 def test_worker_with_reload_runs_the_code_as_it_is_written_now(tmp_path: Path) -> None:
     with running_node() as node:
         shell = Shell(tmp_path, node.url, "credentials.json")

@@ -17,6 +17,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("flags", "line"), [((), "INFO shop: hello"), (("--json",), '"shop", "message": "hello"')])
 def test_a_handler_in_a_process_logs_like_its_worker(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flags: tuple[str, ...], line: str

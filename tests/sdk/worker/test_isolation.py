@@ -73,6 +73,7 @@ def test_a_forked_process_does_not_share_the_database_connection(node: FakeNode,
         assert node.report_of(node.submit()).result == "[false,0]"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("handler", ["pool in thread", "pool in process"])
 def test_a_handler_can_use_a_process_pool(node: FakeNode, tmp_path: Path, handler: str) -> None:
     with program(node, tmp_path, path=WITH_POOLS) as process:

@@ -41,6 +41,7 @@ def test_the_program_is_loaded_once_for_all_children(node: FakeNode, tmp_path: P
     assert (worker.returncode, Path(f"/proc/{first['loaded_by']}").exists()) == (0, False), errors
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("resource", ["thread", "connection", "subprocess", "database"])
 def test_a_child_loads_a_program_that_cannot_be_shared(node: FakeNode, tmp_path: Path, path: Path, resource: str):
     with program(node, tmp_path, resource, path=path):

@@ -51,6 +51,7 @@ def _skip_without_ipv6() -> None:
         pytest.skip(f"this machine has no IPv6 loopback address: {error}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("addresses", [["10.1.2.3"], ["fd00:10::3"], ["10.1.2.3", "fd00:10::3"]], ids=",".join)
 def test_a_pod_answers_probes_service_names_and_prometheus(fresh_site: Site, addresses: list[str]):
     _skip_without_ipv6()

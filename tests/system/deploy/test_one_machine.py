@@ -95,6 +95,7 @@ def read_with_systemd(path: Path) -> dict[str, str]:
     return environ
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("read", [read_with_sh, read_with_systemd])
 @in_turn("url", URLS)
 def test_the_database_url_reaches_the_node_unchanged(

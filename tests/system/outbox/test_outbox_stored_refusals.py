@@ -43,6 +43,7 @@ def migrate(transactional_db: None) -> Iterator[Migrate]:
     apply()
 
 
+@pytest.mark.slow
 def test_entries_are_sent_in_their_order_and_real_refusals_stay(send: SendBatch, migrate: Migrate) -> None:
     numbers = [str(number) for number in range(40)]
     for key in numbers:

@@ -187,6 +187,7 @@ def test_a_plan_from_the_command_line(orbit: Orbit) -> None:
     assert "deleted:" in orbit("plan", "show", plan_id)
 
 
+@pytest.mark.slow
 @in_turn("command", ["task show", "queue pause"])
 def test_what_is_not_there_is_refused_in_one_line_and_for_programs_as_an_object(orbit: Orbit, command: str) -> None:
     assert "NOT_FOUND" in orbit(*command.split(), "0" * 32, code=1)

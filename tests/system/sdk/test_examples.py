@@ -49,6 +49,7 @@ OUTPUTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OUTPUTS)
 def test_an_example_prints_what_it_promises(shell: Shell, name: str) -> None:
     assert lines_of(shell, name) == OUTPUTS[name]

@@ -11,6 +11,7 @@ from tests.support.programs import program_source
 PROGRAM = program_source(__file__, "forks_program")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("submit", ["with_app", "with_async_client"])
 def test_every_process_gets_the_answers_to_its_own_requests(orbit_server, tmp_path, submit):
     shell = Shell.in_new_namespace(tmp_path, orbit_server, "work")

@@ -7,6 +7,7 @@ from orbit_sdk.contract.limits import HELLO_HANDLERS_MAX
 from orbit_sdk.worker.handling.handlers import Handlers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", ["aged", "strict"])
 def test_a_worker_with_the_most_handlers_and_70_queues_runs_tasks(orbit_server, policy):
     with OrbitClient.from_credentials_file(getattr(orbit_server, policy).path, url=orbit_server.url) as client:

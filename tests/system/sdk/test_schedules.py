@@ -89,6 +89,7 @@ def test_check_finds_a_bad_cron_expression(tmp_path: Path) -> None:
     assert "schedule '0 25 * * *' is not a cron expression" in done.stderr
 
 
+@pytest.mark.slow
 def test_the_in_memory_orbit_fires_the_schedules_of_a_project(tmp_path: Path) -> None:
     project = Project(tmp_path, QUEUE="default")
     assert project.manage("migrate").returncode == 0

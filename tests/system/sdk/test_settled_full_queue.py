@@ -53,6 +53,7 @@ def make_project(orbit_server, tmp_path, *, outbox):
     return shell, manage, ran
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outbox", [True, False])
 def test_an_app_task_waits_for_room_while_later_ones_run(orbit_server, tmp_path, outbox):
     shell, manage, ran = make_project(orbit_server, tmp_path, outbox=outbox)

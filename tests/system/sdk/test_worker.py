@@ -237,6 +237,7 @@ def test_the_largest_payload_and_result_go_through_a_worker(orbit: OrbitClient, 
     assert [(task.state, task.result == largest) for task in tasks] == [(TaskState.SUCCEEDED, True)] * 6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("short_leases", ["8000"], indirect=True)  # It survives a stall of five seconds.
 @pytest.mark.parametrize("hours", [-30, 30])
 def test_a_worker_whose_clock_is_wrong_keeps_its_leases(

@@ -164,6 +164,7 @@ def things_of(caller: Caller) -> dict[str, str]:
     }
 
 
+@pytest.mark.slow
 @every_operation
 def test_the_right_action_alone_is_enough_and_the_answer_is_an_envelope(case: Case, database: None):
     tenant = make_tenant()

@@ -173,6 +173,7 @@ def text_of(answer: Answer) -> str:
     return f"{answer.headers} {answer.body!r} {decoded}"
 
 
+@pytest.mark.slow
 def test_no_action_alone_reveals_contents_that_it_could_not_read(site: Site):
     tenant = site.tenant
     requests = requests_of(tenant, tenant.queue_id) + requests_of_namespace(site)

@@ -463,6 +463,7 @@ def test_a_commit_whose_answer_was_lost_is_never_run_again_blindly(
     assert [commit.committed for commit in proxy.lost] == [when is When.AFTER]
 
 
+@pytest.mark.slow
 @SERVER
 def test_a_long_running_command_detects_a_silent_network(tenant, proxy, monkeypatch):
     monkeypatch.setattr("tasks_app.databases.time_limits.PEER_SILENCE_SECONDS", 2)

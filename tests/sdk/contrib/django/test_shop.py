@@ -127,6 +127,7 @@ def settle_in_the_admin(shop: Shop, task: Task) -> None:
         send(page, decision="CONTINUE", result='"R-77"', reason="the bank has it")
 
 
+@pytest.mark.slow
 def test_the_tests_of_the_example_pass(tmp_path: Path) -> None:
     Shop(tmp_path / "shop", has_node=True).manage("test")
 

@@ -4,6 +4,7 @@ exactly the tasks that a walk along the line would take while permits last."""
 from dataclasses import dataclass
 from typing import Any
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (
@@ -168,6 +169,7 @@ class ResourceKeys(RuleBasedStateMachine):
         books.assert_balanced()
 
 
+@pytest.mark.slow
 def test_claims_take_what_a_scan_of_the_queue_would_take(database: None):
     patient = settings(max_examples=12, stateful_step_count=30, suppress_health_check=list(HealthCheck))
     run_state_machine_as_test(ResourceKeys, settings=patient)

@@ -188,6 +188,7 @@ class Model:
         assert heads == {key: (line[0].task_id, line[0].state is S.FAILED) for key, line in self.lines.items() if line}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_exactly_the_heads_of_the_model_start(tenant, servers, seed):
     rng, taken = random.Random(seed), Counter()

@@ -50,7 +50,6 @@ def test_a_deploy_under_node_harms_nothing(tmp_path: Path) -> None:
         assert broken_promises(site) == []
 
 
-@pytest.mark.beyond_ci
 @pytest.mark.mariadb_only("the manual's setup for separate servers")
 def test_a_deploy_with_separate_servers_harms_nothing(tmp_path: Path) -> None:
     steps = upgrade_steps("Upgrading separate servers")

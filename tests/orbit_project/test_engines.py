@@ -1,5 +1,7 @@
 """Both engines are really there, with the session settings that Orbit relies on."""
 
+from contextlib import closing
+
 import pytest
 from django.conf import settings
 from django.db import connection
@@ -31,7 +33,11 @@ def test_the_database_of_real_nodes_belongs_to_this_run_alone(orbit_site: Site):
 def test_sqlite_session():
     wanted = {"journal_mode": "wal", "synchronous": 2, "foreign_keys": 0, "busy_timeout": 20_000}
 
-    assert {pragma: ask(f"PRAGMA {pragma}") for pragma in wanted} == wanted
+    # A new connection, because a used one keeps the lock timeout of its last transaction.
+    with closing(connection.copy()) as new, new.cursor() as cursor:
+        found = {pragma: cursor.execute(f"PRAGMA {pragma}").fetchone()[0] for pragma in wanted}
+
+    assert found == wanted
 
 
 @pytest.mark.mariadb_only("the session of a server database")

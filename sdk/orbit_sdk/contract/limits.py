@@ -45,9 +45,8 @@ QUOTA_MAX = 2**53 - 1  # the largest integer that every JSON parser reads exactl
 START_RATE_STARTS_MAX = 1_000_000
 START_RATE_PER_MS_MAX = 2_678_400_000  # 31 days
 DEBOUNCE_WAIT_MS_MAX = 86_400_000
-# A submission must not have both members of a pair. The error names the first.
+# The keys that exclude another member of a submission. The error names the key.
 EXCLUSIVE_MEMBERS = (
-    ("delay_ms", "available_at"),
     ("debounce", "available_at"),
     ("debounce", "delay_ms"),
     ("unique_key", "debounce"),

@@ -198,7 +198,7 @@ class TaskRequest(StoredOptions):
     ] = None
 
     def conflicts(self) -> Iterator[Fault | None]:
-        for name, other in limits.EXCLUSIVE_MEMBERS:
+        for name, other in (("delay_ms", "available_at"), *limits.EXCLUSIVE_MEMBERS):
             if getattr(self, name) is not None and getattr(self, other) is not None:
                 yield Fault(name, f"must not be given together with {other}")
         if self.sequence_on_failure is not None and self.sequence_key is None:

@@ -192,6 +192,8 @@ class SubmitTask[R = Any]:
     def as_json(self, credentials: Credentials, *, place: str = "task") -> dict[str, Any]:
         """Return the request body. Raises InvalidRequest for an invalid field or an unknown queue."""
         document = self.members(place=place)
+        if self.available_at is not None and self.delay_ms is not None:
+            raise InvalidRequest(f"{place}.delay_ms", "cannot be combined with available_at")
         if (self.parent_task_id is None) != (self.parent_fencing_token is None):
             raise InvalidRequest(f"{place}.parent_task_id", "and parent_fencing_token must be set together")
         for name in ("priority", "delay_ms", "expires_in_ms", "attempt_timeout_ms"):

@@ -3,7 +3,6 @@
 import sys
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from unittest import mock
 
 import pytest
 from django.core.checks import run_checks
@@ -22,7 +21,6 @@ from orbit_sdk import (
     chain,
     chord,
 )
-from orbit_sdk.contract import limits
 from orbit_sdk.contrib.django import OrbitBackend, task
 from orbit_sdk.contrib.django.compat import InvalidTaskError
 from orbit_sdk.contrib.django.models import OutboxEntry
@@ -134,8 +132,7 @@ def test_submit_refuses_exactly_what_a_server_refuses(orbit, queue, settings):
             outbox.submit(key, submission)
         except InvalidRequest as error:
             assert error.field.startswith(f"task.{next(iter(case))}")
-            with mock.patch.object(limits, "EXCLUSIVE_MEMBERS", ()):  # The server must judge these too.
-                refused.add(outbox.add(key, submission).key)
+            refused.add(outbox.add(key, submission).key)
 
     while (done := Relay(orbit).run_once()).seen:
         assert not done.later

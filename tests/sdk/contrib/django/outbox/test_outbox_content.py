@@ -5,13 +5,11 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Any
-from unittest import mock
 
 import pytest
 from django.test import override_settings
 
 from orbit_sdk import App, Config, RetryMode, RetryPolicy
-from orbit_sdk.contract import limits
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.relay import Relay
@@ -134,8 +132,7 @@ CHILD = {"parent_task_id": "a" * 32, "parent_fencing_token": "1"}
     ],
 )
 def test_an_option_that_is_not_the_default_is_content(first: dict[str, Any], second: dict[str, Any]) -> None:
-    with mock.patch.object(limits, "EXCLUSIVE_MEMBERS", ()):  # An earlier release may have stored such a pair.
-        outbox.add("k", a_task(**first))
+    outbox.add("k", a_task(**first))
 
     with pytest.raises(outbox.OutboxConflict):
         outbox.add("k", a_task(**second))

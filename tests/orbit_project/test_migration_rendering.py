@@ -8,6 +8,7 @@ from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.state import ModelState, ProjectState
 
 from orbit_project.management.commands.migrate import prepare_plan
+from tasks_app.contract import barriers
 from tasks_app.databases.migrating import limit_rendering
 
 pytestmark = [pytest.mark.each_engine, pytest.mark.django_db(transaction=True)]
@@ -34,7 +35,7 @@ def test_orbits_migrations_run_the_same_statements_with_less_rendering():
     prepare_plan(plan, connection.alias)
 
     statements, rendered = apply(plan)
-    assert statements == expected
+    assert [sql for sql in statements if barriers.APP not in sql] == expected  # A barrier also records itself.
     assert rendered <= rendered_by_django / 2  # Each data migration renders every model.
 
 

@@ -7,24 +7,16 @@ from django.db import transaction
 from orbit_sdk.contrib.celery.models import Delivery
 from orbit_sdk.contrib.django.sharing import leases
 from orbit_sdk.contrib.django.models import JobLease
-from orbit_sdk.contrib.django.relay.remote import RemoteOrbit
-from orbit_sdk.contract.outbox.cadence import Turns
 from orbit_sdk.tasks import endings
 
 # A stall of the test machine must not end a lease.
 leases.SharedJobLease.__init__.__kwdefaults__["term_seconds"] = 3600
-deliver, watch = RemoteOrbit.deliver, endings.watch
+watch = endings.watch
 
 
 def note(name, values):
     with open(name, "a") as file:
         file.write("".join(f"{value}\n" for value in values))
-
-
-def noting_entries(self, outbox, rows):
-    answers = deliver(self, outbox, rows)
-    note("sent", [answer.task_id for answer in answers if answer.task_id])
-    return answers
 
 
 def noting_endings(*arguments, **filters):
@@ -33,13 +25,14 @@ def noting_endings(*arguments, **filters):
     return page
 
 
-def noting_round(self, end_round=Turns.end_round, **options):
-    end_round(self, **options)
-    note(f"relay-{os.getpid()}", [])
+def noting_refresh(self, refresh=leases.SharedJobLease.refresh, **options):
+    refresh(self, **options)
+    if self._job.startswith("relay"):
+        note(f"relay-{os.getpid()}", [])
 
 
-Turns.end_round = noting_round
-RemoteOrbit.deliver, endings.watch = noting_entries, noting_endings
+leases.SharedJobLease.refresh = noting_refresh
+endings.watch = noting_endings
 
 
 @shared_task(ignore_result=True)

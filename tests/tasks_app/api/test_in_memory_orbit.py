@@ -16,7 +16,7 @@ from orbit_sdk import ApiError, Debounce, RetryMode, RetryPolicy, SubmitTask
 from tasks_app.databases.transactions import reading
 from tasks_app.domain.core.sweeps.selection import BatchSelector
 from tasks_app.domain.workflows.waits import IDLE_RESTARTS_FREE
-from tasks_app.instants import from_datetime
+from tasks_app.instants import from_datetime, to_datetime
 from tests.support.sdk.two_orbits import PLAIN, QUEUE, RECONCILE_AFTER_SECONDS, RECONCILING, Clock, InMemory, OnServer
 from tests.tasks_app import factories as f
 
@@ -148,6 +148,16 @@ def test_inquiries_end_a_day_after_reconcile_after(clock: Clock, beyond_a_day: i
     both.do("inquire", "DONE")
 
     assert both.tasks[0]["state"] == state
+
+
+@pytest.mark.parametrize(("days", "accepted"), [(3650, 1), (3651, 0)])
+def test_a_start_time_is_at_most_3650_days_ahead(clock: Clock, days: int, accepted: int) -> None:
+    both = Both(clock, "AGED")
+    available_at = to_datetime(clock.now_us + days * DAY_MS * 1000)
+
+    both.do("submit_task", "key", SubmitTask(QUEUE, PLAIN, {}, available_at=available_at))
+
+    assert len(both.tasks) == accepted
 
 
 class Number(int):

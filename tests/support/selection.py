@@ -42,7 +42,13 @@ IN_CI = (
     "tests/system/deploy/test_shipped_files.py",
 )
 # CI runs only the quick tests and the unit tests of these folders, because the rest would take it past 30 minutes.
-COSTLY = ("tests/tasks_app/admin/", "tests/sdk/contrib/")
+COSTLY = tuple(
+    f"tests/{path}"
+    for path in (
+        *("lifecycle_app/api/", "lifecycle_app/test_admin.py", "orbit_project/serving/", "sdk/contrib/"),
+        *("system/outbox/", "system/sdk/", "tasks_app/admin/", "tasks_app/domain/controls/", "tasks_app/management/"),
+    )
+)
 # The markers of every test. It is set only if pytest was given no paths.
 WHOLE_SUITE = pytest.StashKey[dict[str, set[str]]]()
 

@@ -120,11 +120,13 @@ FROM_WHEELS = [
         ("workflow", POSTGRESQL, "smoke", WORKFLOW_TESTS),
     )
 ]
+# The parts with wheels run the README.
+ON_SQLITE_IN_CI = replace(ON_SQLITE, paths=("--ignore=tests/system/test_readme.py",))
 CI = [
     # More processes than these slow each other down until tests time out.
     *(
         replace(part, processes=processes).narrowed("not beyond_ci")
-        for part, processes in ((ON_POSTGRESQL, 3), (ON_SQLITE, 0), (ON_MARIADB, 0), (IN_A_BROWSER, 0))
+        for part, processes in ((ON_POSTGRESQL, 3), (ON_SQLITE_IN_CI, 0), (ON_MARIADB, 0), (IN_A_BROWSER, 0))
     ),
     MYSQL_CORE,
     *(part for part in FROM_WHEELS if "tests/system/test_readme.py" in part.paths),

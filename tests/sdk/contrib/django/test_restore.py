@@ -37,7 +37,7 @@ def unsuccessful(project: Project) -> set[tuple]:
 @pytest.mark.parametrize(
     "with_project",
     [
-        pytest.param(False, id="Orbit alone", marks=[pytest.mark.main_job, pytest.mark.each_engine]),
+        pytest.param(False, id="Orbit alone", marks=pytest.mark.each_engine),
         pytest.param(True, id="shared database", marks=pytest.mark.postgresql_only("shares the project's database")),
     ],
 )

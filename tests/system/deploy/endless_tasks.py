@@ -94,7 +94,7 @@ def invoice_of_celery(name):
     write_invoice(name)
 
 
-@task
+@task(timeout=5)
 def lock_and_hang(name):
     rows_of("SELECT GET_LOCK(DATABASE(), 600)")
     run_forever(name)

@@ -7,6 +7,7 @@ import os
 import secrets
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -132,22 +133,25 @@ def test_a_retry_waits_for_a_statement_that_the_old_process_has_left_running(pro
     assert sorted(web("[row[0] for row in rows_of('SELECT name FROM invoices')]")) == names
 
 
-def test_a_worker_that_restarts_itself_reports_first_and_replaces_its_node(project):
-    web = project.web()
-    web("export.enqueue('export').id")
+def make_it_restart(instance, web):
+    """Enqueue more hung tasks than the instance tolerates, and wait until its process has a new worker."""
+    web("[hang.enqueue().id for _ in range(3)]")
+    started = f"orbit: worker {socket.gethostname()}-{instance.process.pid}:"
+    eventually(lambda: instance.output().count(started) == 2, SECONDS, describe=instance.output)
+
+
+def test_a_worker_that_restarts_itself_replaces_its_node(project):
     instance = project.start("instance", *MANAGE[1:], "--concurrency=2")
-    eventually((project.folder / "export.beat").exists, SECONDS, describe=instance.output)
+    instance.wait_until_ready()
     (old_node,) = instance.nodes()
 
-    web("[hang.enqueue().id for _ in range(3)]")
+    make_it_restart(instance, project.web())
 
-    eventually(lambda: instance.output().count("node ready") == 2, SECONDS, describe=instance.output)
-    end_current_leases(project.database_url)
-    eventually(lambda: tasks_of(project)["export"] == ("RUNNING", 2, 0), SECONDS, describe=instance.output)
-    assert instance.process.poll() is None and not command_of(old_node)
+    assert not command_of(old_node)
+    assert len(instance.nodes()) == 1
+    assert project.rows("SELECT state, attempts FROM orbit_task") == [("UNKNOWN", 1)] * 3
     instance.process.terminate()
-    assert instance.process.wait(SECONDS) == 1, instance.output()
-    assert project.rows("SELECT number FROM orbit_attempt WHERE stopped_at IS NOT NULL ORDER BY number") == [(1,), (2,)]
+    assert instance.process.wait(SECONDS) == 0, instance.output()
 
 
 @pytest.mark.each_engine
@@ -156,13 +160,12 @@ def test_a_restart_closes_the_connections_of_its_tasks(project):
     web = project.web()
     web("lock_and_hang.enqueue('lock').id")
     instance = project.start("instance", *MANAGE[1:], "--concurrency=2")
-    eventually((project.folder / "lock.beat").exists, SECONDS, describe=instance.output)
+    eventually(lambda: "1 stuck in total" in instance.output(), SECONDS, describe=instance.output)
     is_free = "rows_of('SELECT IS_FREE_LOCK(DATABASE())')"
     assert web(is_free) == [[0]]
 
-    web("[hang.enqueue().id for _ in range(3)]")
+    make_it_restart(instance, web)
 
-    eventually(lambda: instance.output().count("node ready") == 2, SECONDS, describe=instance.output)
     assert web(is_free) == [[1]]
 
 

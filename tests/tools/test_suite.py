@@ -133,6 +133,17 @@ def test_the_summary_names_failures_and_only_counts_skips(tmp_path):
     ]
 
 
+def test_an_interrupted_part_fails_with_the_count_of_its_finished_tests(tmp_path):
+    (tmp_path / "test_sample.py").write_text("def test_first(): pass\ndef test_second(): raise KeyboardInterrupt\n")
+    command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "--junit-xml=report.xml"]
+    result = Result("sample", subprocess.run(command, cwd=tmp_path, env={}, check=False).returncode, 3)
+
+    result.read_report(tmp_path / "report.xml")
+
+    assert result.has_failed
+    assert result.counts == {"passed": 1}
+
+
 FAILS_AT_FIRST = """
 def test_it():
     with open("runs", "a") as runs:

@@ -33,7 +33,8 @@ class Result:
         return file in self.reruns and self.reruns[file].status == 0
 
     def read_report(self, junit_file: Path) -> None:
-        for case in ElementTree.parse(junit_file).iter("testcase"):  # noqa: S314 - written by our own pytest
+        report = ElementTree.parse(junit_file)  # noqa: S314 - written by our own pytest
+        for case in report.iterfind(".//testcase[@name]"):  # An interrupted test has no name.
             file = _file_of(case)
             for measured in case.iterfind("properties/property[@name='cpu_seconds']"):
                 self.cpu_seconds[file] += float(measured.attrib["value"])

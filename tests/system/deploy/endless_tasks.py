@@ -63,6 +63,11 @@ def in_sequence(name):
     run_forever(name)
 
 
+@task(retry=10, sequence_key=lambda name: name, timeout=5)
+def stuck_in_sequence(name):
+    run_forever(name)
+
+
 def rows_of(query):
     with connection.cursor() as cursor:
         cursor.execute(query)

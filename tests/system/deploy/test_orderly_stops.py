@@ -140,16 +140,20 @@ def make_it_restart(instance, web):
     eventually(lambda: instance.output().count(started) == 2, SECONDS, describe=instance.output)
 
 
-def test_a_worker_that_restarts_itself_replaces_its_node(project):
+def test_a_worker_that_restarts_itself_reports_first_and_replaces_its_node(project):
+    web = project.web()
+    web("stuck_in_sequence.enqueue('stuck').id")
     instance = project.start("instance", *MANAGE[1:], "--concurrency=2")
-    instance.wait_until_ready()
+    eventually((project.folder / "stuck.beat").exists, SECONDS, describe=instance.output)
     (old_node,) = instance.nodes()
 
-    make_it_restart(instance, project.web())
+    make_it_restart(instance, web)
 
     assert not command_of(old_node)
     assert len(instance.nodes()) == 1
-    assert project.rows("SELECT state, attempts FROM orbit_task") == [("UNKNOWN", 1)] * 3
+    assert tasks_of(project)["stuck_in_sequence"] == ("RUNNING", 1, 0)
+    assert project.rows("SELECT number FROM orbit_attempt WHERE stopped_at IS NOT NULL") == [(1,)]
+    eventually(lambda: project.rows("SELECT attempts FROM orbit_task WHERE state = 'UNKNOWN'") == [(1,)] * 3, SECONDS)
     instance.process.terminate()
     assert instance.process.wait(SECONDS) == 0, instance.output()
 

@@ -25,7 +25,7 @@ from tasks_app.domain.queries.tree_links import chains
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.domain.workflows.children import is_flow
 from tasks_app.domain.workflows.inheritance import NEVER_STARTED
-from tasks_app.domain.workflows.trees import cancel_of_late_child
+from tasks_app.domain.workflows.tree_marks import cancel_of_late_child
 from tasks_app.models import Operation, Task
 from tasks_app.rules import submission_request
 from tasks_app.rules.submission_request import SubmitRequest

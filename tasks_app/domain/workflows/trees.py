@@ -3,25 +3,20 @@
 A large cancel takes many transactions, and workers run between them. Canceling a blocker early could start a task that
 the cancel has yet to reach, so blockers wait for the second pass. A pass reads each generation of descendants only
 after it has handled the parents, so it misses no child. If time runs out, it stores the *remainder* of a generation
-for a repeat of the cancel (`tree_walk.py`).
-
-A running task can still submit children after it was asked to stop, and so can a lost attempt that commits atomic work.
-So the cancel's event can carry a *tree mark*, which cancels such a child when it is submitted.
+for a repeat of the cancel (`tree_walk.py`). Children that arrive later are left to `tree_marks.py`.
 """
 
-import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from functools import partial
 from itertools import takewhile
-from typing import Any, Final
+from typing import Final
 
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
-from tasks_app.domain.audit import SYSTEM, Actor
+from tasks_app.domain.audit import Actor
 from tasks_app.domain.cancels.cancellation import CANCELABLE, add_cancel, require_cancelable, was_requested
-from tasks_app.domain.cancels.standing_cancels import Criteria, StandingCancel
 from tasks_app.domain.core.ledger.transitions import Ledger
 from tasks_app.domain.core.records.rows import TaskRow, lock, require_visible, wrong_state
 from tasks_app.domain.merging import merged_calls
@@ -29,15 +24,14 @@ from tasks_app.domain.merging.merged_calls import Calls
 from tasks_app.domain.queries.tree_links import chains, in_batches
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.domain.workflows.children import flows_among
+from tasks_app.domain.workflows.tree_marks import TREE_MARK, add_tree_mark, with_lost_attempt
 from tasks_app.domain.workflows.tree_walk import Member, Root, TreeWalk, defer_blockers, take_remainder, with_remainders
 from tasks_app.errors import FailedPrecondition, OrbitError
-from tasks_app.models import Child, Event, Task
-from tasks_app.states import FINAL_STATES, EventType, TaskState
+from tasks_app.models import Child, Task
+from tasks_app.states import FINAL_STATES, TaskState
 
 BATCH_TASKS_MAX: Final = 200
 REFUSED_IDS_MAX: Final = 500
-_TREE_MARK: Final = "tree"  # a key in the data of one of `_CANCEL_EVENTS`
-_CANCEL_EVENTS: Final = (EventType.CANCEL_REQUESTED, EventType.CANCELED, EventType.UNKNOWN)
 
 
 class Scope(Enum):
@@ -92,6 +86,8 @@ class Cancellations:
     too_late: dict[str, OrbitError] = field(default_factory=dict)  # the roots that had ended without being canceled
     # The roots with a descendant that is unfinished or canceled. Their cancel is not refused for being `too_late`.
     reached: set[str] = field(default_factory=set)
+    # The roots with an ended task whose tree mark was held back, because the cancel could still be refused.
+    unmarked: set[str] = field(default_factory=set)
 
     @property
     def refused_ids(self) -> list[str]:
@@ -113,6 +109,7 @@ class Cancellations:
         self.spared |= later.spared
         self.too_late |= later.too_late
         self.reached |= later.reached
+        self.unmarked |= later.unmarked
 
 
 def cancel_task(principal: Principal, task_id: str, cancel: Cancel) -> Cancellations:
@@ -141,6 +138,7 @@ def cancel_tasks(
     done = _cancel_trees(principal, roots, is_over)
 
     named = Cancellations(descendants=done.descendants)
+    repeats = {}
     for task_id in cancels:
         chain = [member for member in replayed.get(task_id, [task_id]) if member in roots]
         outcomes = [done.outcomes[member] for member in chain]
@@ -152,8 +150,12 @@ def cancel_tasks(
             named.errors[task_id] = errors[-1]
         elif cancels[task_id].requires_unfinished and chain[-1] in done.too_late and found_nothing:
             named.errors[task_id] = done.too_late[chain[-1]]
+        elif named.outcomes[task_id] not in _INCOMPLETE and not done.unmarked.isdisjoint(chain):
+            repeats[task_id] = replace(cancels[task_id], revision=None, requires_unfinished=False)
         for member in done.refused.keys() & chain:
             named.refused.setdefault(task_id, set()).update(done.refused[member])
+    if repeats:
+        named.update(cancel_tasks(principal, repeats, is_over=is_over))
     return named
 
 
@@ -186,18 +188,6 @@ def _cancel_trees(principal: Principal, cancels: Mapping[str, Cancel], is_over: 
     second_pass = _Pass(principal, final, is_first=False)
     done.update(second_pass.run(is_over=lambda: False))
     return done
-
-
-def cancel_of_late_child(parent: TaskRow) -> StandingCancel | None:
-    """Returns the cancel that covers a new child of this locked task, if its tree was canceled."""
-    if parent.cancel_requested_at is None and parent.state is not TaskState.CANCELED:
-        return None
-    events = Event.objects.filter(task_id=parent.task_id, type__in=_CANCEL_EVENTS)
-    for text in events.order_by("-revision").values_list("data", flat=True):
-        data = json.loads(text or "{}")
-        if _TREE_MARK in data:  # Like a standing cancel, this applies on arrival.
-            return StandingCancel(0, Criteria(), SYSTEM, data.get("reason"))
-    return None
 
 
 class _Pass:
@@ -249,7 +239,7 @@ class _Pass:
         self, walk: TreeWalk, generations: Iterable[list[Member]], done: Cancellations, is_over: Callable[[], bool]
     ) -> bool:
         for generation in generations:
-            members = sorted(self._cancelable(generation, done))
+            members = sorted([*self._cancelable(generation, done), *self._ended_after_loss(generation)])
             for start in range(0, len(members), BATCH_TASKS_MAX):
                 # A pass stops only after it has canceled a descendant, so that each repeat makes progress.
                 if done.descendants and is_over():
@@ -275,13 +265,39 @@ class _Pass:
                 done.refused.setdefault(member.root_id, set()).add(member.task_id)
         return cancelable
 
+    def _ended_after_loss(self, generation: Sequence[Member]) -> list[Member]:
+        """Returns the ended members that need a tree mark. They are rare, so the other ended ones are never locked."""
+        ended = {
+            member.task_id: member
+            for member in generation
+            if member.state in FINAL_STATES
+            and self._cancels[member.root_id].covers_tree
+            and self._principal.in_scope(member.queue_id)
+        }
+        return [ended[task_id] for task_id in with_lost_attempt(list(ended))]
+
+    def _mark_ended(self, ledger: Ledger, rows: Iterable[TaskRow], root_ids: Mapping[str, str]) -> set[str]:
+        """Marks the locked tasks that have ended, but may still get a child. Returns the roots that stay `unmarked`."""
+        ended = {
+            row.task_id: row
+            for row in rows
+            if row.state in FINAL_STATES and row.attempts and self._cancels[root_ids[row.task_id]].covers_tree
+        }
+        unmarked = set()
+        for task_id in sorted(with_lost_attempt(list(ended))):
+            if self._cancels[root_ids[task_id]].requires_unfinished:
+                unmarked.add(root_ids[task_id])
+            else:
+                add_tree_mark(ledger, ended[task_id])
+        return unmarked
+
     def _cancel_roots(self, task_ids: Sequence[str], tx: Tx) -> Cancellations:
         done = Cancellations()
         ledger = Ledger(tx)
         # This keeps new calls from joining a task while its calls with a tag are withdrawn.
         merged_calls.lock_unique_keys_of([task_id for task_id in task_ids if self._cancels[task_id].calls.tags])
         locked = lock(tx, task_ids)
-        rows = []
+        accepted = []
         for task_id in task_ids:
             cancel = self._cancels[task_id]
             done.outcomes[task_id] = Outcome.SKIPPED
@@ -295,13 +311,17 @@ class _Pass:
             if row.state in FINAL_STATES and row.state is not TaskState.CANCELED:
                 message = f"a task that is {row.state.value} cannot be canceled"
                 done.too_late[task_id] = wrong_state(row, "cannot be canceled", message)
-            # Despite `spares_root`, a root that was already asked to stop takes part, so that it can get the tree mark.
-            if not cancel.spares_root or row.cancel_requested_at is not None:
-                rows.append(row)
+            accepted.append(row)
+        # Despite `spares_root`, a root that was already asked to stop takes part, so that it can get the tree mark.
+        rows = [
+            row for row in accepted if not self._cancels[row.task_id].spares_root or row.cancel_requested_at is not None
+        ]
         done.spared = self._spared_roots(rows)
         # A bulk cancel selects its tasks again for the second pass, so a spared task gets its outcome only then.
         done.outcomes |= {task_id: Outcome.DEFERRED for task_id in done.spared if not self._cancels[task_id].is_final}
         rows = [row for row in rows if row.task_id not in done.spared]
+        covered = [row for row in accepted if row.task_id not in done.spared]
+        done.unmarked = self._mark_ended(ledger, covered, {task_id: task_id for task_id in task_ids})
         done.outcomes |= self._cancel_locked(ledger, rows, self._cancels)
         ledger.flush()
         return done
@@ -334,11 +354,12 @@ class _Pass:
         rows = [row for row in locked if row.state in CANCELABLE]
         not_yet_asked = {row.task_id for row in rows if row.cancel_requested_at is None}
         cancels = {task_id: self._cancels[root_id] for task_id, root_id in root_ids.items()}
+        unmarked = self._mark_ended(ledger, locked, root_ids)
         outcomes = self._cancel_locked(ledger, rows, cancels)
         ledger.flush()
         deferred = {task_id for task_id, outcome in outcomes.items() if outcome is Outcome.DEFERRED}
         deferred_roots = {root_ids[task_id]: Outcome.DEFERRED for task_id in deferred}
-        return Cancellations(deferred_roots, descendants=len(not_yet_asked - deferred))
+        return Cancellations(deferred_roots, descendants=len(not_yet_asked - deferred), unmarked=unmarked)
 
     def _cancel_locked(
         self, ledger: Ledger, rows: Sequence[TaskRow], cancels: Mapping[str, Cancel]
@@ -374,25 +395,13 @@ def _check_root(row: TaskRow, cancel: Cancel) -> None:
 def _cancel(ledger: Ledger, row: TaskRow, cancel: Cancel) -> Outcome:
     if was_requested(row):
         if cancel.covers_tree:
-            _add_tree_mark(ledger, row)
+            add_tree_mark(ledger, row)
         return Outcome.REQUESTED
     if row.state in CANCELABLE:
         may_have_started = row.attempts > 0 or row.state is TaskState.UNKNOWN
-        mark = {_TREE_MARK: True} if cancel.covers_tree and may_have_started else None
+        mark = {TREE_MARK: True} if cancel.covers_tree and may_have_started else None
         add_cancel(ledger, row, reason=cancel.reason, actor=cancel.actor, more_data=mark)
     elif row.state is not TaskState.CANCELED:
         return Outcome.SKIPPED
     # `add_cancel` has updated the row. A running task is still RUNNING, because its worker must stop it.
     return Outcome.CANCELED if row.state is TaskState.CANCELED else Outcome.REQUESTED
-
-
-def _add_tree_mark(ledger: Ledger, row: TaskRow) -> None:
-    """Extends an earlier request to stop a running task to the children that it has yet to submit."""
-    request = _latest_request(row)
-    if _TREE_MARK not in request:
-        ledger.note(row, event=EventType.CANCEL_REQUESTED, data=request | {_TREE_MARK: True})
-
-
-def _latest_request(row: TaskRow) -> dict[str, Any]:
-    requests = Event.objects.filter(task_id=row.task_id, type=EventType.CANCEL_REQUESTED).order_by("-revision")
-    return dict(json.loads(requests.values_list("data", flat=True).first() or "{}"))

@@ -2,7 +2,10 @@
 
 import pytest
 
-from tasks_app.domain.workflows.trees import Scope
+from tasks_app.contract.rulings import Report
+from tasks_app.domain.audit import SYSTEM
+from tasks_app.domain.workflows.trees import Cancel, Scope, cancel_task
+from tasks_app.errors import FailedPrecondition
 from tests.support.domain.inquiries import ATOMIC, Worker
 from tests.tasks_app import factories as f
 from tests.tasks_app.api.test_undo_children import submit
@@ -42,6 +45,90 @@ def test_only_an_earlier_cancel_of_the_tree_covers_a_late_child(caller, tenant, 
     late = submit(caller, "k", committed=True, parent_task_id=f.id_of(parent), parent_fencing_token="1")
 
     assert f.state(late.expect(201).data["receipt"]["task_id"]) == state
+
+
+def end(tenant, lost, state):
+    if state == "CANCELED":
+        f.cancel(tenant, lost)
+    elif state == "EXPIRED":
+        f.expire(lost)
+    else:
+        f.finish(f.run_one(tenant), Report[state], retryable=False)
+    assert f.state(lost) == state
+
+
+def late_child_of(caller, lost):
+    return submit(caller, "k", committed=True, **f.child_of(lost)).expect(201).data["receipt"]["task_id"]
+
+
+@pytest.mark.parametrize("state", ["CANCELED", "EXPIRED", "FAILED", "SUCCEEDED"])
+@pytest.mark.parametrize("is_root", [True, False], ids=["the root", "a descendant"])
+def test_a_cancel_of_the_tree_covers_the_late_child_of_an_ended_task(caller, tenant, is_root, state):
+    if not is_root:
+        root = f.running(tenant)
+        f.submit_child(tenant, root, retry=f.SAFE_AT_ONCE)
+        f.finish(root)
+        lost = f.run_one(tenant)
+    else:
+        root = lost = f.running(tenant, retry=f.SAFE_AT_ONCE)
+    f.lose(lost)
+    end(tenant, lost, state)
+    earlier_events = f.events_of(lost)
+
+    for _repeat in range(2):
+        cancel_task(tenant.principal, f.id_of(root), Cancel(SYSTEM, scope=Scope.TREE))
+
+    assert f.state(late_child_of(caller, lost)) == "CANCELED"
+    assert f.state(lost) == state
+    assert f.events_of(lost) == [*earlier_events, "CANCEL_REQUESTED"]
+
+
+@pytest.mark.parametrize(("scope", "state"), [(Scope.TREE, "CANCELED"), (Scope.CHILDREN, "READY")])
+def test_a_cancel_of_the_descendants_alone_covers_a_late_child_by_its_scope(caller, tenant, lost, scope, state):
+    end(tenant, lost, "FAILED")
+
+    cancel_task(tenant.principal, f.id_of(lost), Cancel(SYSTEM, scope=scope, spares_root=True))
+
+    assert f.state(late_child_of(caller, lost)) == state
+
+
+@pytest.mark.parametrize("state", ["CANCELED", "FAILED"])
+def test_the_late_child_of_an_ended_task_runs_if_nobody_canceled_the_tree(caller, tenant, lost, state):
+    end(tenant, lost, state)
+
+    assert f.state(late_child_of(caller, lost)) == "READY"
+
+
+def test_a_refused_cancel_leaves_the_late_child_alone(caller, tenant, lost):
+    end(tenant, lost, "FAILED")
+
+    with pytest.raises(FailedPrecondition):
+        cancel_task(tenant.principal, f.id_of(lost), Cancel(SYSTEM, scope=Scope.TREE, requires_unfinished=True))
+
+    assert f.state(late_child_of(caller, lost)) == "READY"
+
+
+def test_a_cancel_that_needs_an_unfinished_task_and_finds_one_covers_the_late_child(caller, tenant, lost):
+    again = f.run_one(tenant)
+    unfinished_id = f.submit_child(tenant, again)
+    f.finish(again, Report.FAILED, retryable=False)
+
+    done = cancel_task(tenant.principal, f.id_of(lost), Cancel(SYSTEM, scope=Scope.TREE, requires_unfinished=True))
+
+    assert done.descendants == 1
+    assert f.state(unfinished_id) == f.state(late_child_of(caller, lost)) == "CANCELED"
+
+
+def test_a_task_that_lost_no_attempt_keeps_its_history(tenant):
+    root = f.running(tenant)
+    child_id = f.submit_child(tenant, root)
+    f.finish(root)
+    f.finish(f.run_one(tenant))
+    histories = [f.events_of(root), f.events_of(child_id)]
+
+    cancel_task(tenant.principal, f.id_of(root), Cancel(SYSTEM, scope=Scope.TREE))
+
+    assert [f.events_of(root), f.events_of(child_id)] == histories
 
 
 def test_the_next_attempt_repeats_the_child_without_a_conflict(caller, tenant, lost):

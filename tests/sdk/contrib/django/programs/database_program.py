@@ -120,10 +120,14 @@ class OutboxChecks(unittest.TestCase):
         _, second = self.overlap(task(2), commit=False)
         self.assertEqual(self.entries.get(key="shared").request, second.request)
 
-    def test_a_generated_key_costs_one_statement(self) -> None:
+    def test_a_generated_key_costs_no_lookup(self) -> None:
         with CaptureQueriesContext(connections[ALIAS]) as statements:
             self.outbox.add(new_outbox_key(), task(), is_new=True)
-        self.assertEqual(len(statements), 1)
+        commands = [statement["sql"].split()[0] for statement in statements]
+        # MySQL's INSERT cannot return the entry's time, so a SELECT reads the clock. It touches no table.
+        can_return = connections[ALIAS].features.can_return_columns_from_insert
+        self.assertEqual(commands, ["INSERT"] if can_return else ["SELECT", "INSERT"])
+        self.assertNotIn("FROM", statements[0]["sql"].split())
 
     def test_many_calls_are_written_whatever_their_total_size(self) -> None:
         echo = App(Config(outbox=True)).task(name="echo", key=lambda number, text: f"k{number}")(lambda number, text: 0)

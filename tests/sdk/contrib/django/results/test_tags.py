@@ -182,12 +182,20 @@ def test_unsent_calls_are_found_and_canceled_behind_sent_ones(orbit, monkeypatch
     assert set(OutboxCommand.objects.values_list("reference", flat=True)) == set(ids(held))
 
 
+def update_statistics():
+    """Autovacuum cannot see a test's rows, and may have counted the few of an earlier test."""
+    if connection.vendor == "postgresql":
+        with connection.cursor() as cursor:
+            cursor.execute(f"ANALYZE {OutboxEntry._meta.db_table}, {OutboxTag._meta.db_table}")
+
+
 def test_sent_entries_do_not_add_to_the_work_for_unfinished_calls(orbit):
     mine = task(follow, tags="me")
 
     def work_after(calls):
         mine.enqueue_many([((), {})] * calls)
         OutboxEntry.objects.filter(state="PENDING").update(state="SENT", task_id="0" * 32)
+        update_statistics()
         return min(work_of(lambda: (find("me"), mine.get_backend().cancel_all(tag="me"))) for _ in range(2))
 
     few = work_after(200)
@@ -200,6 +208,7 @@ def test_superseded_entries_do_not_add_to_the_work_for_unfinished_calls(orbit):
     def work_after(calls):
         mine.enqueue_many([((), {})] * calls)
         OutboxEntry.objects.filter(state="PENDING").update(**SUPERSEDED)
+        update_statistics()
         return min(
             work_of(lambda: (find("me", status="READY"), mine.get_backend().cancel_all(tag="me"))) for _ in range(2)
         )

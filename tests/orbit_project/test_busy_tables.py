@@ -2,6 +2,7 @@
 
 import re
 import signal
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 
 import pytest
@@ -92,6 +93,25 @@ def test_a_report_stops_neither_queries_nor_an_earlier_release(tmp_path, stack):
     assert migrate.process.wait(SECONDS) == 0, migrate.output()
     assert (migrate.output().count("Unapplying sessions"), migrate.output().count(" OK")) == (1, 1)
     assert manage(url, "migrate", "sessions", "--check", check=False).returncode == 1
+
+
+@pytest.mark.slow
+@pytest.mark.mariadb_only("MySQL's lists of sessions fail while one runs a statement with an emoji or bytes")
+def test_the_statements_of_other_sessions_do_not_end_a_waiting_migration(tmp_path, stack):
+    url = stack.enter_context(migrated_database("emoji"))
+    other = stack.enter_context(closing(connect(url)))
+    thread = stack.enter_context(ThreadPoolExecutor(1))
+    with closing(connect(url)) as holder, report(url, "django_session"):
+        rows(holder, "SELECT GET_LOCK(DATABASE(), 0)")
+        running = thread.submit(rows, other, f"SELECT GET_LOCK(DATABASE(), {SECONDS}), '\N{GRINNING FACE}'")
+        migrate = Migrate(url, tmp_path, stack, "sessions", "zero")
+
+        eventually(lambda: WAITING in migrate.output() or migrate.process.poll() is not None, SECONDS)
+
+        assert f"{WAITING} a transaction that has used the table django_session" in migrate.output()
+        assert not running.done()
+
+    assert migrate.process.wait(SECONDS) == 0, migrate.output()
 
 
 def test_a_release_with_nothing_to_migrate_does_not_wait_for_another(stack):

@@ -41,6 +41,7 @@ LOCK_WAIT_TIMEOUT: Final = 1205
 TABLE_EXISTS: Final = 1050
 _CANNOT_CREATE_TABLE: Final = 1005
 _MISSING_PRIVILEGE: Final = 1227
+_CANNOT_CONVERT_STRING: Final = 3854
 
 _CHANGED_TABLE: Final = re.compile(r"(?:(?:ALTER|DROP) TABLE|(?:CREATE|CREATE UNIQUE|DROP) INDEX \S+ ON) `?(\w+)")
 # The start of a statement, and the errors which mean that its change was already made.
@@ -178,6 +179,9 @@ def describe_blockers(connection: Any, table: str, *, open_seconds: int) -> str:
             cursor.execute(_OPEN_TRANSACTIONS, [open_seconds])
             transactions = [_describe_transaction(*row) for row in cursor.fetchall()]
     except Exception as error:
+        # MySQL's lists fail while any session runs a statement with an emoji or bytes. The next report tries again.
+        if error.args[:1] == (_CANNOT_CONVERT_STRING,):
+            return f"{cause}. MySQL cannot list the open transactions at the moment"
         if error.args[:1] != (_MISSING_PRIVILEGE,):
             raise
         return f"{cause}. A user with the PROCESS privilege can find it in information_schema.innodb_trx"

@@ -10,10 +10,11 @@ POSTGRESQL_TABLES = "SELECT (schemaname || '.' || tablename)::regclass::text FRO
 POSTGRESQL_WAITS = """
     SELECT relation::regclass::text FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY(pg_blocking_pids(pid))
 """
-MARIADB_WAITS = """
-    SELECT info FROM information_schema.processlist
-    WHERE db = DATABASE() AND state LIKE '%metadata lock' AND info REGEXP '(ALTER|CREATE|DROP|RENAME) '
+FOREIGN_KEYS = """
+    SELECT CONCAT(table_name, ' ', referenced_table_name) FROM information_schema.referential_constraints
+    WHERE constraint_schema = DATABASE()
 """
+SCHEMA_CHANGE = re.compile(r"(ALTER|CREATE|DROP|RENAME) ")
 
 
 class Report:
@@ -37,7 +38,12 @@ class Report:
         if self._is_postgresql:
             awaited = set(self._values(POSTGRESQL_WAITS))
             return self._tables if None in awaited else awaited
-        return self._tables.intersection(re.findall(r"\w+", " ".join(self._values(MARIADB_WAITS))))
+        named = set(re.findall(r"\w+", " ".join(self._waiting_changes())))
+        if not named or not self._tables.isdisjoint(named):
+            return self._tables & named
+        # MySQL also locks the tables at the other end of the changed one's foreign keys.
+        links = [set(pair.split()) for pair in self._values(FOREIGN_KEYS)]
+        return {table for link in links if link & named for table in link & self._tables}
 
     def release(self, tables: set[str]) -> None:
         """A second transaction takes over the other tables before the first ends."""
@@ -45,6 +51,21 @@ class Report:
         self._tables = self._tables - tables
         self._read_tables()
         first.close()
+
+    def _waiting_changes(self) -> list[str]:
+        """MySQL's `information_schema.processlist` fails while a session runs a statement that contains bytes."""
+        (database,) = self._values("SELECT DATABASE()")
+        cursor = self._connection.cursor()
+        cursor.execute("SET character_set_results = binary")
+        cursor.execute("SHOW FULL PROCESSLIST")
+        sessions = cursor.fetchall()
+        cursor.execute("SET character_set_results = utf8mb4")
+        statements = [
+            statement.decode(errors="replace")
+            for _id, _user, _host, its_database, _command, _seconds, state, statement, *_more in sessions
+            if its_database == database.encode() and statement and (state or b"").endswith(b"metadata lock")
+        ]
+        return list(filter(SCHEMA_CHANGE.search, statements))
 
     def _read_tables(self) -> None:
         self._connection.cursor().execute("BEGIN")

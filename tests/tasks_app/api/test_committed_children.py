@@ -119,6 +119,22 @@ def test_a_cancel_that_needs_an_unfinished_task_and_finds_one_covers_the_late_ch
     assert f.state(unfinished_id) == f.state(late_child_of(caller, lost)) == "CANCELED"
 
 
+@pytest.mark.parametrize("state", ["CANCELED", "FAILED", "SUCCEEDED"])
+def test_the_cancel_of_an_ended_tasks_tree_does_not_advance_its_sequence(tenant, state):
+    first = f.running(tenant, retry=f.SAFE_AT_ONCE, sequence_key="order")
+    later_ids = [f.submit(tenant, sequence_key="order") for _ in range(2)]
+    f.lose(first)
+    end(tenant, first, state)
+    f.run_all(tenant, limit=2)
+    states = [f.state(task_id) for task_id in later_ids]
+
+    cancel_task(tenant.principal, f.id_of(first), Cancel(SYSTEM, scope=Scope.TREE))
+
+    assert f.events_of(first)[-1] == "CANCEL_REQUESTED"
+    assert [f.state(task_id) for task_id in later_ids] == states
+    assert not f.claim(tenant).offers
+
+
 def test_a_task_that_lost_no_attempt_keeps_its_history(tenant):
     root = f.running(tenant)
     child_id = f.submit_child(tenant, root)

@@ -30,11 +30,12 @@ def cancel_of_late_child(parent: TaskRow) -> StandingCancel | None:
     return None
 
 
-def add_tree_mark(ledger: Ledger, row: TaskRow) -> None:
+def add_tree_mark(ledger: Ledger, row: TaskRow, reason: str | None = None) -> None:
     """Marks a task that has ended, or was asked to stop, without a mark. An earlier cancel's reason is kept."""
     if cancel_of_late_child(row) is None:
         earlier = next(_data_of(row, (EventType.CANCEL_REQUESTED, EventType.CANCELED)), {})
-        ledger.note(row, event=EventType.CANCEL_REQUESTED, data=earlier | {TREE_MARK: True})
+        data = {"reason": reason} if reason else {}
+        ledger.note(row, event=EventType.CANCEL_REQUESTED, data=data | earlier | {TREE_MARK: True})
 
 
 def with_lost_attempt(task_ids: Sequence[str]) -> set[str]:

@@ -285,10 +285,11 @@ class _Pass:
         }
         unmarked = set()
         for task_id in sorted(with_lost_attempt(list(ended))):
-            if self._cancels[root_ids[task_id]].requires_unfinished:
+            cancel = self._cancels[root_ids[task_id]]
+            if cancel.requires_unfinished:
                 unmarked.add(root_ids[task_id])
             else:
-                add_tree_mark(ledger, ended[task_id])
+                add_tree_mark(ledger, ended[task_id], cancel.reason)
         return unmarked
 
     def _cancel_roots(self, task_ids: Sequence[str], tx: Tx) -> Cancellations:

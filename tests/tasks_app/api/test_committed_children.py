@@ -1,11 +1,14 @@
 """Atomic work can commit after its attempt has lost the lease. Its children still belong to the task."""
 
+import json
+
 import pytest
 
 from tasks_app.contract.rulings import Report
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.workflows.trees import Cancel, Scope, cancel_task
 from tasks_app.errors import FailedPrecondition
+from tasks_app.models import Event
 from tests.support.domain.inquiries import ATOMIC, Worker
 from tests.tasks_app import factories as f
 from tests.tasks_app.api.test_undo_children import submit
@@ -97,6 +100,16 @@ def test_the_late_child_of_an_ended_task_runs_if_nobody_canceled_the_tree(caller
     end(tenant, lost, state)
 
     assert f.state(late_child_of(caller, lost)) == "READY"
+
+
+@pytest.mark.parametrize(("earlier", "shown"), [(None, "refunded"), ("a duplicate", "a duplicate")])
+def test_the_late_child_of_an_ended_task_gets_the_first_reason_given(caller, tenant, lost, earlier, shown):
+    f.cancel(tenant, lost, reason=earlier)
+
+    cancel_task(tenant.principal, f.id_of(lost), Cancel(SYSTEM, "refunded", Scope.TREE))
+
+    event = Event.objects.get(task_id=late_child_of(caller, lost), type="CANCELED")
+    assert json.loads(event.data or "{}").get("reason") == shown
 
 
 def test_a_refused_cancel_leaves_the_late_child_alone(caller, tenant, lost):
